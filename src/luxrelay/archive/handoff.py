@@ -58,7 +58,7 @@ def hand_off(
     """Move the watermarks of every relay.
 
     Args:
-        surveyor: Of the archive's options.
+        surveyor: The surveyor for the archive's options.
         offsets: How far the archive has read.
         gaps: Those that may still be filled.
         exhausted: The gaps that each relay could not fill.

@@ -54,7 +54,7 @@ class InstanceCheck:
         """Return whether a sync message is to answer, and whether a clash is to be reported.
 
         Args:
-            message_id: Of a message with our sender id that is not in our log.
+            message_id: The id of a message with our sender id that is not in our log.
             now: Monotonic seconds.
 
         """

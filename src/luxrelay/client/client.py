@@ -493,7 +493,7 @@ class AsyncClient(OpensOnUse):
             topic: A name, or a pattern such as ``/freight/**``.
             since: The start: a time with a time zone, or Unix milliseconds.
             until: The end, which the period excludes; None for now.
-            members: Of a consortium, only these and the relay's own cluster; None for all.
+            members: The consortium members that count, besides the relay's cluster; None for all.
             timeout_s: How long to wait while the period is open. After that it returns the state
                 ``open``, with those who hold the period back.
 

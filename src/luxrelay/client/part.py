@@ -54,7 +54,10 @@ class PartOwner(Protocol):
 
 
 class ClientPart(OpensOnUse):
-    """Runs on the core of an `AsyncClient`, and is closed with it at the latest."""
+    """The base of the subscribers and responders that an `AsyncClient` returns.
+
+    It runs on the core of an `AsyncClient`, and is closed with it at the latest.
+    """
 
     def __init__(self, owner: PartOwner, name: str) -> None:
         self._owner = owner

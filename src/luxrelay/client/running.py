@@ -63,7 +63,7 @@ class Stage(IntEnum):
 
 
 class AsyncForm(ABC):
-    """Lives as long as its ``async with``.
+    """The base of the asynchronous clients, each of which lives as long as its ``async with``.
 
     A task of its own opens and releases its resources, so any task of the loop may close it.
 

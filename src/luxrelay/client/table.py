@@ -50,7 +50,7 @@ class _Keys(KeysView[str]):
 
 
 class _Values(Mapping[str, TopicMessage]):
-    """It changes in the background, so each loop over it goes through a copy."""
+    """A table's records as a mapping; it changes in the background, so loops get a copy."""
 
     _follower: TableFollower
     _listed: ListedValues[Version[TopicMessage]]

@@ -19,7 +19,10 @@ def call_site() -> CallSite:
 
 
 class ListedValues[Value](threading.local):
-    """Each thread has its own."""
+    """Lets a thread look up the record keys that it is listing while a table changes.
+
+    Each thread has its own state.
+    """
 
     def __init__(self) -> None:
         self._current: dict[str, Value] = {}

@@ -263,7 +263,7 @@ class Scores:
         Args:
             ledgers: Theirs.
             topic: The topic that brought it.
-            digest: Of its bytes.
+            digest: The digest of the message's bytes.
             now: Monotonic seconds.
             beside: A topic on which its header then need not come; empty when there is none (G34).
 

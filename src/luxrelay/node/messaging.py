@@ -286,7 +286,7 @@ class NodeMessaging:
         return None if found is None else found.payload
 
     async def fetch_envelope(self, content_topic: str, hint: bytes) -> Envelope | None:
-        """As `fetch`, with the payload's rate limit proof."""
+        """Fetch a payload as `fetch` does, and return it with its rate limit proof."""
         del content_topic
         try:
             blob = await trio.to_thread.run_sync(self._parts.blob, hint)

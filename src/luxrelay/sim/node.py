@@ -141,8 +141,8 @@ class SimNode:
         """Start it with a new router.
 
         Args:
-            scenario: Of the run: its seed, its scores, its diversity.
-            params: Of the router.
+            scenario: The simulation's seed, scores and diversity.
+            params: The router's parameters.
             now: Virtual seconds.
             fresh: It has a new identity and an empty store.
             record: Takes the lines of a recording of the router.

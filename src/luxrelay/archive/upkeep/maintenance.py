@@ -327,7 +327,7 @@ def erase(
         only_writer: No other program is writing to the tables. Files of the last day that no
             commit names are then deleted too, as what a killed writer has left.
         allow_unmatched: Accept a namespace, a sender or an id of which the archive has nothing.
-        content_ids: Of messages or records, 32 bytes each.
+        content_ids: The ids of messages or records, 32 bytes each.
         whole_pack: With a single id in ``content_ids``: erase the whole pack that has this id, or
             that has this record and cannot be cut.
 

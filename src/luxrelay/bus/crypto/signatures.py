@@ -20,7 +20,7 @@ def verify_headers(headers: Iterable[MsgHeader], network: str = "") -> list[bool
     With ``luxrelay-speedups`` installed this is faster than `verify_header` of each.
 
     Args:
-        headers: Of any senders and schemes.
+        headers: The headers, which may have any senders and schemes.
         network: Name of the network if it uses bound signatures; empty for those of LP-6411.
 
     Raises:

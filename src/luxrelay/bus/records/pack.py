@@ -110,7 +110,7 @@ def pack_head(start: bytes, size: int | None = None) -> PackHead | None:
 
     Args:
         start: The blob, or at least its `blob_mark`.
-        size: Of the blob without KZG proofs, unless that is the length of ``start``.
+        size: The blob's size without KZG proofs, unless that is the length of ``start``.
     """
     if not _is_flagged(start):
         return None

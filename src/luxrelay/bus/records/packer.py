@@ -72,13 +72,13 @@ class Packer:
         """Yield unsigned packs and plain messages in the records' order, each with its count.
 
         Args:
-            payloads: Of the records.
+            payloads: The records' payloads.
             cells: Their `encode_fields`; None if none has any.
             version: The format that the relay offers; 0 for plain messages.
-            bytes_max: Of a pack with several records.
-            records_max: Of a pack.
+            bytes_max: The size limit of a pack with several records.
+            records_max: The most records in a pack.
             compress: Whether the topic allows that.
-            delay_ms: Of all the records.
+            delay_ms: The delay of all the records.
             lone_is_plain: False for a pack even of one record, as far as a blob has room for it.
         """
         if version > 1:

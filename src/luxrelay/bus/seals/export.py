@@ -65,7 +65,7 @@ def export_lines(
 
     Args:
         topic: Its name.
-        period: Of any length.
+        period: The period to export, of any length.
         records: Where seals and messages come from.
         messages: False for the seals alone.
         payloads: False for the headers alone.

@@ -62,7 +62,8 @@ class RemoteMessaging:
             network that it checks, or else as the relay requires.
         key: The sender's key. One object a key: two would sign the same sequence.
         payload_bytes_max: Longest payload; what the nodes inline travels fastest.
-        policy_hash: Of the policy of every topic; when empty, the one that the relay has in force.
+        policy_hash: The hash of every topic's policy; if empty, that of the relay's policy in
+            force.
         connect_s: Seconds for which `subscribe` tries a relay that has never answered.
         clock_ms: Unix milliseconds; for tests.
         fee: Pays for every payload; what it does not cover is refused.

@@ -75,7 +75,7 @@ def latencies_ms(
     """Return milliseconds from signature to commit, for each message and relay.
 
     Args:
-        holdings: Of the relays that gossip brought the messages to.
+        holdings: The holdings of the relays that gossip brought the messages to.
         published: Digests.
         without: Digests to leave out.
 

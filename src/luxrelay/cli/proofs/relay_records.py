@@ -44,7 +44,7 @@ class RelayRecords:
     """See `TopicRecords`; every call may raise the errors of the client.
 
     Args:
-        client: Of the relay.
+        client: The client that is connected to the relay.
         topic: Its name.
         wait_s: How long to wait, in all, for a period that has ended and is still open.
         warn: Shows a sentence to the user.

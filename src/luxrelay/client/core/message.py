@@ -174,7 +174,7 @@ class TopicMessage(_Sourced):
 
 
 class BoundMessage(TopicMessage):
-    """It refers to its subscriber; a copy in another process is a plain message."""
+    """A message that refers to its subscriber; a copy in another process is a plain message."""
 
     __slots__ = ("__weakref__",)
 

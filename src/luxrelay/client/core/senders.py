@@ -41,7 +41,10 @@ def addresses(given: Any, where: str) -> list[bytes]:
 
 
 class KnownSenders:
-    """Without ``listed`` addresses, every sender is wanted whom the ``owners`` admit."""
+    """Decides which senders' messages a reader wants.
+
+    Without ``listed`` addresses, every sender is wanted whom the ``owners`` admit.
+    """
 
     def __init__(self, listed: Iterable[bytes] = (), owners: OwnerCheck | None = None) -> None:
         self.listed, self.owners = frozenset(listed), owners

@@ -47,7 +47,10 @@ _LIVE_FACTOR: Final = 4
 
 
 class MultiplexedSocket:
-    """Call `greet` and `start` first."""
+    """One WebSocket that carries all requests and streams of a client.
+
+    Call `greet` and `start` first.
+    """
 
     def __init__(
         self,

@@ -58,7 +58,7 @@ class HttpProbe(ABC):
 
 
 class _BlockingProbe(HttpProbe):
-    """Its coroutines block and never suspend; see `no_loop`."""
+    """An HTTP probe whose coroutines block and never suspend; see `no_loop`."""
 
     def __init__(self, client: RelayClient) -> None:
         self._client = client

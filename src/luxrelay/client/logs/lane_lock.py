@@ -37,7 +37,9 @@ def _create_for_users_of(key: Path, path: Path) -> None:
 
 
 class LaneLock:
-    """Does nothing where no file can be locked.
+    """Lets log spools that share a signing key write to one lane, a batch at a time.
+
+    It does nothing where no file can be locked.
 
     Args:
         lane: Identifies the lane and its network.

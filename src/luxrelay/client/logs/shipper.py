@@ -64,7 +64,10 @@ def _is_unacceptable(message: QueuedMessage) -> bool:
 
 
 class LogShipper:
-    """Runs on one event loop, and connects at its first batch."""
+    """Signs and sends the records of a log spool while its process has the turn.
+
+    It runs on one event loop, and connects at its first batch.
+    """
 
     def __init__(self, route: LogRoute, spool: LogSpool, writer: SpoolWriter) -> None:
         self._route, self._spool, self._writer = route, spool, writer

@@ -57,7 +57,10 @@ def cluster_tokens(config: NodeConfig, changes: Iterable[Change]) -> dict[str, T
 
 
 class ChangeBook:
-    """Any thread may call it; what changes it blocks, and raises `NodeError`."""
+    """Verifies and saves the signed changes of a relay's cluster.
+
+    Any thread may call it; what changes it blocks, and raises `NodeError`.
+    """
 
     def __init__(self, config: NodeConfig) -> None:
         self._config = config

@@ -27,14 +27,15 @@ TOPICS_MAX: Final = 4 * NAMESPACES_MAX
 
 
 class ChangeCalls:
-    """Any thread may call it; refusals are `GatewayError`.
+    """Answers the operator's commands that describe, preview and submit changes.
+
+    Any thread may call it; refusals are `GatewayError`.
 
     Args:
         keeper: Has the changes.
         own_id: The relay's peer id.
         peer_names: Returns what the peers call themselves, by their ids.
         clock_ms: The relay's time.
-
     """
 
     def __init__(

@@ -32,13 +32,14 @@ _CACHED: Final = 4_096
 
 
 class EffectiveTopics:
-    """Any thread may ask. As a name, a pattern stands for its topics without a narrower rule.
+    """Computes each topic's settings from the relay's file and a set of signed changes.
+
+    Any thread may ask. As a name, a pattern stands for its topics without a narrower rule.
 
     Args:
         file: The relay's configuration.
         changes: Those that are taken to be in force.
         is_followed: Says whether the relay carries a topic whatever its configuration says.
-
     """
 
     def __init__(

@@ -50,7 +50,10 @@ class PeerChanges:
 
 
 class ChangeExchange:
-    """On the loop; any thread may read `peers`, `answer` and `problems`."""
+    """Exchanges signed changes with the relay's peers.
+
+    It runs on the loop; any thread may read `peers`, `answer` and `problems`.
+    """
 
     def __init__(self, book: ChangeBook, listed: Collection[bytes]) -> None:
         self._book = book

@@ -116,7 +116,9 @@ def unconfirming(view: Mapping[str, Any], revocations: Revocations) -> list[str]
 
 
 class RevocationCalls:
-    """Any thread may call it; it blocks, and its refusals are `GatewayError`.
+    """Answers signed requests that revoke tokens and end users.
+
+    Any thread may call it; it blocks, and its refusals are `GatewayError`.
 
     Args:
         revoker: Has the lists.

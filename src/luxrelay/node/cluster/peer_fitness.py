@@ -54,7 +54,10 @@ _NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")
 
 
 class PeerFitness:
-    """Both sides of the exchange; on the loop, but any thread may call the plain methods.
+    """Learns once a second which services and topics the configured peers offer.
+
+    It implements both sides of the exchange. It runs on the loop, but any thread may call the plain
+    methods.
 
     Args:
         host: Connects to the peers.
@@ -63,7 +66,6 @@ class PeerFitness:
         clocks: Gets the time of each answer.
         hello_of: Returns what a connected peer has said of itself.
         name: This relay's ``node.name``.
-
     """
 
     def __init__(

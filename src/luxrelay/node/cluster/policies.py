@@ -82,7 +82,10 @@ def policy_problems(store: PolicyStore, config: NodeConfig) -> Iterator[Problem]
 
 
 class PolicyStreams:
-    """Both sides of the exchange with gossip peers, or only with the named ones; on the loop."""
+    """Exchanges policy versions with the gossip peers, or only with the named ones.
+
+    It implements both sides of the exchange. It runs on the loop.
+    """
 
     def __init__(
         self,

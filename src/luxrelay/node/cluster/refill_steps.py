@@ -52,7 +52,7 @@ class Sequences:
     """Follows the catch-ups until each sync peer has served every namespace to the end.
 
     Args:
-        catch_up: The relay's.
+        catch_up: The relay's catch-up rounds.
         peers: The sync peers.
         hurry: Starts the next catch-up now.
         empty: The store has begun without messages.
@@ -117,7 +117,7 @@ class ContentsStep:
     """Compares the messages since the relay's last one with each peer whose link has not.
 
     Args:
-        catch_up: The relay's.
+        catch_up: The relay's catch-up rounds.
         newest_ms: The timestamp of the newest message that the store had at the start.
         clock_ms: Unix milliseconds.
         awaited: The addresses of the peers that are waited for; others are asked if they are there.
@@ -189,7 +189,7 @@ class FirstRepair:
     """Follows the repairs of a relay that lists no peer, until it is level with those it dials.
 
     Args:
-        repairer: The relay's.
+        repairer: The relay's repairer.
         is_starting: Returns whether the pass is under way. Afterwards repairs report themselves.
 
     """
@@ -215,7 +215,7 @@ class Payloads:
     """Has each blob and sidecar fetched that a stored header lacks, a part at a time.
 
     Args:
-        store: The relay's.
+        store: The relay's store.
         wanted: The list from which blobs are fetched.
         clock_ms: Unix milliseconds.
         is_shared: Whether partners have a topic.

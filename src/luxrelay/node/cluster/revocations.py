@@ -66,7 +66,10 @@ _OBSTACLES: Final = {
 
 
 class RevocationStreams:
-    """Both sides of the exchange; on the loop."""
+    """Sends the list of revocations to the configured peers, and merges theirs.
+
+    It implements both sides of the exchange. It runs on the loop.
+    """
 
     def __init__(
         self,

@@ -49,7 +49,10 @@ class _Outbound:
 
 
 class SealStreams:
-    """Both sides of the protocol; on the loop."""
+    """Fetches seals from the cluster's and the partners' relays, and serves this relay's.
+
+    It implements both sides of the protocol. It runs on the loop.
+    """
 
     def __init__(
         self, host: RelayHost, signer: SealSigner, membership: PeerMembership, meter: PeerMeter

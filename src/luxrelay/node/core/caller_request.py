@@ -20,7 +20,10 @@ from luxrelay.node.core.limits.client_rates import Rates, payer_of
 
 
 class CallerRequest(PublishRequest):
-    """See `Relay.submit` for the arguments."""
+    """A publish request that is subject to its caller's rights and CPU budget.
+
+    See `Relay.submit` for the arguments.
+    """
 
     __slots__ = ("_account", "_advance_us", "_caller", "_prepaid", "_rates")
 

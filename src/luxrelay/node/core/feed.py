@@ -273,7 +273,7 @@ class CommitFeed:
                 self._listeners.setdefault(each, {})[listener] = None
 
     def leave(self, namespaces: Sequence[NamespaceId], listener: Listener) -> None:
-        """Stop notifying it."""
+        """Stop notifying a listener of the commits in some namespaces."""
         with self._lock:
             for each in namespaces:
                 found = self._listeners.get(each, {})

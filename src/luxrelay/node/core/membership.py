@@ -37,14 +37,15 @@ class Firm:
 
 
 class PeerMembership:
-    """Any thread may read it; `update` replaces each attribute whole.
+    """Tells who a peer is to this relay, and which topics may cross to a partner.
+
+    Any thread may read it; `update` replaces each attribute whole.
 
     Args:
         own: This relay's id.
         cluster: The ids in ``gossip.peers``.
         offered: The names and patterns that this relay's operator shares; None without a roster.
         is_open: Whether this relay is on the open network.
-
     """
 
     def __init__(

@@ -61,7 +61,10 @@ def no_table(topic: str) -> GatewayError:
 
 
 class TableService:
-    """`keep` and `watching` are for the loop; the reads block, and raise `LuxRelayError`."""
+    """Answers the readers of the topics' tables, and keeps the tables current.
+
+    `keep` and `watching` are for the loop; the reads block, and raise `LuxRelayError`.
+    """
 
     def __init__(
         self,

@@ -15,10 +15,12 @@ from luxrelay.node.erasure.preview import findings_of
 
 
 class ErasureCalls:
-    """Any thread may call it; refusals are `GatewayError`.
+    """Answers what `luxrelay erase` asks of a relay from another machine.
+
+    Any thread may call it; refusals are `GatewayError`.
 
     Args:
-        config: The relay's.
+        config: The relay's configuration.
         book: Has the orders.
         status: Returns the relay's status document.
     """

@@ -22,7 +22,10 @@ type Found = tuple[ErasedMessage, Callable[[], bytes]]
 
 
 class StoreSnapshot:
-    """Its methods block, and raise `StoreError` or `NodeError`; ``store`` is None without one."""
+    """A view of a relay's messages and erasure orders at one moment, even if it is stopped.
+
+    Its methods block, and raise `StoreError` or `NodeError`; ``store`` is None without one.
+    """
 
     def __init__(self, config: NodeConfig, store: RelayStore | None) -> None:
         self.store = store

@@ -73,7 +73,7 @@ class FirstCatchUp:
     """Chooses the first peers to compare with, opens the barrier, and reports if none answers.
 
     Args:
-        config: The relay's.
+        config: The relay's configuration.
         known: The peers of earlier runs.
         barrier: What senders wait at.
         host: Its gossip connections.

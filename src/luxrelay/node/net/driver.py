@@ -434,11 +434,11 @@ class GossipDriver:
         return self._router.accepted()
 
     def needs_global(self, topic: str) -> bool:
-        """As `GossipRouter.needs_global`; any thread may call it."""
+        """Return `GossipRouter.needs_global` for a topic; any thread may call it."""
         return self._router.needs_global(topic)
 
     def has_subscribers(self, topic: str) -> bool:
-        """As `GossipRouter.has_subscribers`; any thread may call it."""
+        """Return whether any peer subscribes to a topic; any thread may call it."""
         return self._router.has_subscribers(topic)
 
     def objection(self) -> str:

@@ -9,7 +9,9 @@ from luxrelay.node.net.own_link import OwnLink
 
 
 class GossipState:
-    """Only `GossipDriver` writes it; any thread may call its methods.
+    """Holds what other parts may know of gossip without calling its driver.
+
+    Only `GossipDriver` writes it; any thread may call its methods.
 
     It is an object of its own because the driver needs the parts that validate messages, and those
     ask about peers. So it is built before them all.

@@ -38,7 +38,10 @@ def widen(table: dict[DeletedKey, DeletedTimes], key: DeletedKey, times: Deleted
 
 
 class Deletions:
-    """Any thread may read `times`; only the writer changes it."""
+    """Records, for each topic, the newest date and latest arrival of what was deleted.
+
+    Any thread may read `times`; only the writer changes it.
+    """
 
     def __init__(self, config: RelayStoreConfig) -> None:
         self._config = config

@@ -71,7 +71,10 @@ class _Totals(NamedTuple):
 
 
 class ForgottenList:
-    """Any thread may read it, and the holder of the writer's lock change it."""
+    """Lists the lanes that the store has stopped listing, in the order in which it did so.
+
+    Any thread may read it, and the holder of the writer's lock change it.
+    """
 
     def __init__(self, rows_max: int) -> None:
         self._rows_max = rows_max

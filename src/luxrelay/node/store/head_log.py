@@ -36,7 +36,10 @@ def _parsed(cursor: bytes) -> tuple[int, int]:
 
 
 class HeadLog:
-    """Thread-safe; it has at most twice as many entries as namespaces, and ``_SLACK`` more."""
+    """Lists the namespaces in the order of their last change.
+
+    It is thread-safe; it has at most twice as many entries as namespaces, and ``_SLACK`` more.
+    """
 
     __slots__ = ("_changes", "_count", "_id", "_last", "_lock", "unlisted")
 

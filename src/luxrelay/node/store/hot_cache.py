@@ -72,7 +72,7 @@ class HotCache:
         self.keep_all({message_id: row}, layout.expires_at_of(row))
 
     def keep_all(self, rows: dict[bytes, bytes], due: int) -> None:
-        """As `keep`, for many slots, none expiring before ``due``; takes ownership of ``rows``."""
+        """Keep many slots that expire no earlier than ``due``; this takes over ``rows``."""
         if not rows:
             return
         if not self._rows.keys().isdisjoint(rows):

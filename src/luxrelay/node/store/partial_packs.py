@@ -13,7 +13,10 @@ from luxrelay.node.store.relay_store import RelayStore
 
 
 class PartialPacks:
-    """Any thread may call it; its methods raise `StoreError`."""
+    """Examines the stored excerpts that omit records which this relay has not erased.
+
+    Any thread may call it; its methods raise `StoreError`.
+    """
 
     def __init__(self, store: RelayStore) -> None:
         self._store = store

@@ -30,7 +30,10 @@ _Page = tuple[pb.ListChangedHeadsResponse, Sequence[StoreHead]]
 
 
 class ChangedHeadsAnswers:
-    """Its cursors mean nothing after a restart, or at another relay."""
+    """Answers the call ListChangedHeads.
+
+    Its cursors mean nothing after a restart, or at another relay.
+    """
 
     def __init__(self, directory: Directory | None, heads_max: int) -> None:
         self._directory, self._heads_max = directory, heads_max

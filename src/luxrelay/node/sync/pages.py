@@ -69,7 +69,7 @@ class FrameBytes:
     Args:
         grouped: True for frames of `batch`; False for the plain protocol, one message a frame.
         blob_max: Bytes of a blob above which it is left out; 0 for 2 MiB.
-        marks: Of each blob only the first byte is sent.
+        marks: Whether only the first byte of each blob is sent.
         was_deleted: Says of a row without its blob whether the store has had that.
 
     """

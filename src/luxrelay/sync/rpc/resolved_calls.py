@@ -35,7 +35,7 @@ class ResolvedCalls(RelayConnection):
                 about all that the relay carries. Ids and names may be 256 together.
             since_ms: The start of the period, Unix milliseconds.
             until_ms: Its end, which it excludes; 0 for the relay's present.
-            members: Of a consortium, only these and the relay's own cluster; None for all.
+            members: The consortium members that count, besides the relay's cluster; None for all.
 
         Raises:
             SyncUnreachableError: no answer in time.

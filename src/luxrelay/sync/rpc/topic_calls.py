@@ -29,7 +29,7 @@ class TopicCalls(RelayConnection):
 
         Args:
             patterns: Only names that match one of these; empty for all.
-            cursor: Of an earlier page. After a restart of the relay it lists from the start.
+            cursor: An earlier page's cursor. After a restart the relay lists from the start.
             counts: Also say what is stored of each topic, and how many are unnamed.
             namespace_ids: In place of a cursor: only the topics with these ids, 1,000 at most.
             limit: Most topics; 0 for 1,000, which is the most.

@@ -24,7 +24,7 @@ class Held:
 
 
 class Lease:
-    """Lives as long as the application refers to a job; many share one."""
+    """A token that lives as long as the application refers to a job; many jobs share one."""
 
 
 class _Settler(Protocol):
@@ -44,7 +44,10 @@ class _Settler(Protocol):
 
 
 class Job(BoundMessage):
-    """Its methods may be called in any thread."""
+    """A message of a group, which the application acknowledges or fails explicitly.
+
+    Its methods may be called in any thread.
+    """
 
     __slots__ = ("_held", "_lease", "_member")
     _held: Held

@@ -85,7 +85,9 @@ _INTERRUPTED_CLOSE_S: Final = 1.0
 
 
 class GroupMember(Activity):
-    """`take_here`, `finish`, `fail` and `progress` may be called in any thread.
+    """One member of a consumer group, which takes jobs from the relay and settles them.
+
+    `take_here`, `finish`, `fail` and `progress` may be called in any thread.
 
     Args:
         core: The client.
@@ -93,7 +95,7 @@ class GroupMember(Activity):
         group: Its name and settings.
         latest: A new group leaves out what is stored.
         start_ms: A new group leaves out what is dated earlier.
-        memory: Of the groups that earlier runs have joined.
+        memory: Remembers the groups that earlier runs have joined.
         on_event: Is given what is not a message.
         in_flight_max: With explicit acknowledgements, how many messages the application may hold;
             0 without.

@@ -144,7 +144,7 @@ class PublishLane(Activity):
 
     @property
     def courier(self) -> Courier:
-        """For a caller that keeps the lane's record itself, and handles its failed messages."""
+        """The lane's courier, for a caller that keeps the lane's record and failures itself."""
         return self._courier
 
     @property

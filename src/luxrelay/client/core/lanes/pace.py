@@ -9,7 +9,10 @@ from luxrelay.client.core.ports import Limits
 
 
 class LanePace:
-    """Without a limit until `follow`; times are seconds."""
+    """Mirrors the relay's token bucket, so that a sender is seldom refused for its rate.
+
+    It sets no limit until `follow` is called. Times are seconds.
+    """
 
     __slots__ = ("_bucket", "pack_records_max")
 

@@ -58,7 +58,10 @@ class CourierPhase(Enum):
 
 
 class CourierState:
-    """Only its events change ``phase``."""
+    """Tracks what a sender knows of its lane, and so what must precede the next batch.
+
+    Only its events change ``phase``.
+    """
 
     __slots__ = ("_relay", "_signed_ms", "phase")
 

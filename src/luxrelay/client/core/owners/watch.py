@@ -89,7 +89,7 @@ class _Source:
 
 
 class PolicyWatch(Activity):
-    """Asks nothing until `refresh` is called."""
+    """Keeps one topic's owner policy up to date; it asks nothing until `refresh` is called."""
 
     def __init__(self, core: _WatchingClient, name: str, owner: bytes) -> None:
         super().__init__(core)

@@ -50,7 +50,10 @@ class Settings(NamedTuple):
 
 
 class Reader:
-    """Call `set_time` before each input and each reply."""
+    """The state machine that checks one stream for messages that its relay has left out.
+
+    Call `set_time` before each input and each reply.
+    """
 
     def __init__(self, table: LaneTable, claims: HeadClaims, settings: Settings) -> None:
         self.table, self.claims, self._emit = table, claims, table.emit

@@ -53,7 +53,7 @@ class ServiceCaller(Activity):
         core: The client.
         topic: The service's topic.
         lane: Returns the lane of a topic.
-        address: Of the lane's key.
+        address: The address of the lane's signing key.
         responders: The addresses whose replies count; empty for all.
         reply_topic: None for the default.
     """

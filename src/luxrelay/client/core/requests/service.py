@@ -33,8 +33,8 @@ class RequestService(Activity):
 
     Args:
         core: The client.
-        topic: Of the requests.
-        reader: Of that topic; a member has explicit acknowledgements.
+        topic: The topic of the requests.
+        reader: Reads that topic; a member has explicit acknowledgements.
         replies: Where they go.
         lane: Returns the lane of a topic.
     """

@@ -44,7 +44,9 @@ def _in_order(event: Queued) -> TypeGuard[Message]:
 
 
 class SubscriberDelivery:
-    """Only `take_here` and `open_pack` are for other threads than the loop's.
+    """Hands a subscription's messages to the application, and tracks when each is handled.
+
+    Only `take_here` and `open_pack` are for other threads than the loop's.
 
     Args:
         core: The client.

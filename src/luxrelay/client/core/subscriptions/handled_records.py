@@ -38,7 +38,10 @@ class Records(NamedTuple):
 
 
 class HandledRecords:
-    """Any thread may call `of`."""
+    """Remembers the handled records of packs that the position has not wholly passed.
+
+    Any thread may call `of`.
+    """
 
     def __init__(self) -> None:
         self._packs: OrderedDict[bytes, SeqRanges] = OrderedDict()

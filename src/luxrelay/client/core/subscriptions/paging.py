@@ -13,7 +13,10 @@ STALE_PAGES_MAX: Final = 16
 
 
 class RangePages:
-    """Call `read` until `has_more` is false."""
+    """Reads a range of one lane from a relay, page by page.
+
+    Call `read` until `has_more` is false.
+    """
 
     def __init__(self, query: Query) -> None:
         self._query, self._reached, self._stale = query, query.after_seq, 0

@@ -29,7 +29,9 @@ if TYPE_CHECKING:
 
 
 class PositionRecorder:
-    """Runs on the event loop.
+    """Applies what the application has handled to the subscription's position.
+
+    It runs on the event loop.
 
     Args:
         log: The position file.

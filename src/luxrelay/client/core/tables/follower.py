@@ -51,7 +51,10 @@ class _Feed:
 
 
 class TableFollower:
-    """Runs on the core; `merge` and `incomplete` may be read by any thread."""
+    """Keeps a reader's table current by following the feed of each listed relay.
+
+    It runs on the core; `merge` and `incomplete` may be read by any thread.
+    """
 
     def __init__(self, core: ClientCore[ReadRelay], topic: str, senders: Iterable[bytes]) -> None:
         self._core = core

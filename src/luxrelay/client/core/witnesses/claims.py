@@ -69,7 +69,7 @@ class HeadClaims:
 
     Args:
         scopes: The ids of its topics, or its patterns.
-        names: Of the topics, if they are known.
+        names: The names of the topics, if they are known.
         probes: The relays, as calls about these topics need them.
         is_owed: Whether the reader lacks a message, if it exists.
     """

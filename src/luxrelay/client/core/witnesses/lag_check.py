@@ -42,7 +42,10 @@ async def proof_of(witness: ReadRelay, end: ReportedHead) -> Message | None:
 
 
 class LagCheck:
-    """Its user tells its `watch` of each stream; ``position`` gives a lane's last sequence."""
+    """Ends a stream whose relay admits that it lacks messages which a witness can show.
+
+    Its user tells its `watch` of each stream; ``position`` gives a lane's last sequence.
+    """
 
     def __init__(
         self,

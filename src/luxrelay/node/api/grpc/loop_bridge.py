@@ -10,7 +10,9 @@ from luxrelay.errors import GatewayError
 
 
 class LoopBridge:
-    """Created on the loop and called from other threads, whose context variables carry over.
+    """Runs calls from gRPC's threads on the event loop.
+
+    It is created on the loop and called from other threads, whose context variables carry over.
 
     Every method raises `GatewayError` (``gateway.busy``) once the loop has stopped.
     """

@@ -259,7 +259,7 @@ class EventStreamSink(_HttpSink):
         on_subscribed: Called before the confirmation is sent.
         request: Its positions stay in the ids even if their lanes are not active.
         packs: Those that its id lies in, as in `Move`.
-        journal: Of a stream by pattern.
+        journal: The journal, if the stream selects by pattern.
         follow: False ends the stream after the stored messages.
 
     """

@@ -122,14 +122,13 @@ class HttpSlot:
 
 
 class ConnectionSlots:
-    """All connections of one listener.
+    """Counts the connections of one listener, and evicts one when a limit is reached.
 
     Args:
         connections_max: How many there may be.
-        per_address_max: Of one address (IPv6: /64).
-        newcomers_max: Of those that have not asked yet.
+        per_address_max: The most connections of one address (IPv6: /64).
+        newcomers_max: The most connections that have not sent a request yet.
         with_subscriptions: Whether ``connections_max`` includes subscriptions with a token.
-
     """
 
     def __init__(

@@ -98,7 +98,7 @@ _HANDLED: Final = hex_string(HANDLED_BYTES, f"{2 * HANDLED_BYTES} hex digits eac
 
 
 class SubscribeMessage(SocketMessage, SubscribeRequest):
-    """``subscribe``; `decode_subscribe` also checks that its members fit together."""
+    """The ``subscribe`` message; `decode_subscribe` also checks that its members fit together."""
 
     prefers_repeats: ClassVar[bool] = True
 
@@ -127,7 +127,7 @@ class SubscribeMessage(SocketMessage, SubscribeRequest):
 
 
 class PositionsMessage(SocketMessage):
-    """``positions``: those for which a ``subscribe`` had no room."""
+    """The ``positions`` message, with the positions for which a ``subscribe`` had no room."""
 
     positions: Mapping[NamespaceId, int] = json_field(_by_lane, {})
     timestamps: Mapping[NamespaceId, int] = json_field(_by_lane, {})

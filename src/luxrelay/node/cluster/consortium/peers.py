@@ -38,7 +38,10 @@ class RosterStatement:
 
 
 class PeerRosters:
-    """On the loop; any thread may read `statements` and `lacking`, which are replaced whole."""
+    """Records what each peer has said of its roster, and so what may be sent to it.
+
+    It runs on the loop; any thread may read `statements` and `lacking`, which are replaced whole.
+    """
 
     def __init__(
         self, host: RelayHost, membership: PeerMembership, inbound: InboundStreams

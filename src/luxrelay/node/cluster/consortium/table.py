@@ -77,7 +77,10 @@ class ConsortiumMetrics:
 
 
 class MemberTable:
-    """Any thread may call it."""
+    """Describes the consortium's relays for the status, the metrics and the health checks.
+
+    Any thread may call it.
+    """
 
     def __init__(
         self,

@@ -72,7 +72,9 @@ def _firms(roster: RosterBranches) -> list[Firm]:
 
 
 class RosterVersions:
-    """Runs on the loop; any thread may read the public attributes, which are replaced whole.
+    """Puts the newest version of the consortium's roster in force, and spreads it.
+
+    It runs on the loop; any thread may read the public attributes, which are replaced whole.
 
     ``recent_topics`` returns the names of the topics that have got a message within `DRAIN_S`.
     """

@@ -20,7 +20,10 @@ _ANSWER_BYTES: Final = 512 * 1024
 
 
 class BarePacks:
-    """Its methods block, and raise `StoreError`."""
+    """Completes the stored headers of packs that peers now have only as excerpts.
+
+    Its methods block, and raise `StoreError`.
+    """
 
     def __init__(self, store: RelayStore, ingest: Ingest, rng: random.Random) -> None:
         self._store, self._ingest, self._rng = store, ingest, rng

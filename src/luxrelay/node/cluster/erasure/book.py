@@ -118,7 +118,10 @@ class BookState(NamedTuple):
 
 
 class OrderBook:
-    """Any thread may call it; its methods block, and raise `NodeError`."""
+    """Keeps the erasure orders that a relay obeys, and notes the lines that it ignores.
+
+    Any thread may call it; its methods block, and raise `NodeError`.
+    """
 
     def __init__(
         self, file: OrderFile, authority: OrderAuthority, clock_ms: Callable[[], int]

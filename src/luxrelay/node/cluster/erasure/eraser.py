@@ -62,7 +62,7 @@ class Eraser:
     """Deletes the messages that erasure orders cover from the store; it runs on the loop.
 
     Args:
-        store: The relay's.
+        store: The relay's store.
         book: Its orders.
         damaged: Where a repair leaves the old store.
         swept: Called in a thread with the orders whose messages were just deleted.

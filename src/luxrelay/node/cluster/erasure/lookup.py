@@ -16,7 +16,10 @@ from luxrelay.node.store.sealing.records import SealRecords
 
 
 class OrderLookup:
-    """Any thread may call it. Its index is built by the first call."""
+    """Finds the signed erasure orders that an export of a topic needs.
+
+    Any thread may call it. Its index is built by the first call.
+    """
 
     def __init__(self, book: OrderBook, records: SealRecords) -> None:
         self._book = book

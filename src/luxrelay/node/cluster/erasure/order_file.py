@@ -39,7 +39,10 @@ class FileLines(NamedTuple):
 
 
 class OrderFile:
-    """Its methods block, and raise `NodeError`."""
+    """Reads, locks and appends to the file of a relay's erasure orders.
+
+    Its methods block, and raise `NodeError`.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path

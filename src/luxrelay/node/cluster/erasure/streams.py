@@ -115,18 +115,19 @@ class _Offer(NamedTuple):
 
 
 class ErasureStreams:
-    """Both sides of the exchange; on the loop.
+    """Sends erasure orders to the configured peers, and learns which have obeyed them.
+
+    It implements both sides of the exchange. It runs on the loop.
 
     Args:
         host: Has the connections.
         listed: The configured peers.
-        store: The relay's.
+        store: The relay's store.
         eraser: Has the orders.
         packs: Completes partly erased packs.
         changes: Reads and answers the field of that name.
         refilled: Whether the relay has fetched what its peers have.
         rng: Chooses among the lanes with holes.
-
     """
 
     def __init__(

@@ -17,7 +17,10 @@ PACKS_MAX: Final = 10_000
 
 
 class UncutPacks:
-    """Any thread may call it."""
+    """Lists the stored packs that still have a record which an erasure order names.
+
+    Any thread may call it.
+    """
 
     def __init__(self, store: RelayStore) -> None:
         self._store = store

@@ -67,7 +67,10 @@ class _Call:
 
 
 class PeerCalls:
-    """On the loop; its tasks take turns."""
+    """Sends a link's frames other than commits, and matches the answers to them.
+
+    It runs on the loop; its tasks take turns.
+    """
 
     def __init__(self, parts: StreamParts, stream: FrameStream, backlog: PeerBacklog) -> None:
         self._parts, self._stream, self._backlog = parts, stream, backlog

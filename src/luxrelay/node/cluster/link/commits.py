@@ -32,7 +32,10 @@ class _Sent(NamedTuple):
 
 
 class CommitSender:
-    """On the loop; ``due`` is signalled when the backlog has a push."""
+    """Sends each commit to one peer as a frame, and passes the answers to receipt requests.
+
+    It runs on the loop; ``due`` is signalled when the backlog has a push.
+    """
 
     def __init__(
         self, parts: StreamParts, stream: FrameStream, backlog: PeerBacklog, due: LoopWakeup

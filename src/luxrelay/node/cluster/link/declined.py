@@ -138,7 +138,10 @@ class LinkRefusal(NamedTuple):
 
 
 class Declined:
-    """Thread-safe; ``clock`` gives monotonic seconds."""
+    """Records what this relay has declined from partners, and what they have left out.
+
+    It is thread-safe; ``clock`` gives monotonic seconds.
+    """
 
     def __init__(self, policies: PolicyStore, clock: Callable[[], float] = time.monotonic) -> None:
         self._policies, self._clock = policies, clock

@@ -15,7 +15,9 @@ Frame = tuple[wire.Kind, list[bytes]]
 
 
 class FrameStream:
-    """On the loop; ``on_part`` is called when bytes have come that complete no frame.
+    """Reads and writes the frames of one link, for several writing tasks.
+
+    It runs on the loop; ``on_part`` is called when bytes have come that complete no frame.
 
     ``cleared`` is awaited before each write.
     """

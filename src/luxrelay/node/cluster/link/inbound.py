@@ -60,7 +60,10 @@ class SharedWork:
 
 
 class LinkReader:
-    """On the loop; ``enter`` is called with each new state of the subscription."""
+    """Keeps the subscription at one peer, and has a `Receiver` answer its frames.
+
+    It runs on the loop; ``enter`` is called with each new state of the subscription.
+    """
 
     def __init__(
         self,

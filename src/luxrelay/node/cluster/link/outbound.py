@@ -31,7 +31,7 @@ class LinkServer:
     """Create it on the loop; any thread may call `committed` and `changed`.
 
     Args:
-        parts: The relay's.
+        parts: The relay's parts.
         table: Gets the backlogs.
         direct: Called with a peer, and whether its link now replaces gossip.
         random: Returns so many unpredictable bytes.

@@ -12,7 +12,10 @@ from luxrelay.errors import BusArgumentError
 
 
 class PackConsent:
-    """It never changes, so any thread may read it."""
+    """Tells in which shared topics a partner's relay allows packs.
+
+    It never changes, so any thread may read it.
+    """
 
     def __init__(self, samples: Mapping[str, bool]) -> None:
         self._samples = samples

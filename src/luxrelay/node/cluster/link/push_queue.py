@@ -31,7 +31,10 @@ STALE_S: Final = 2.0
 
 
 class PushQueue:
-    """``overflow`` is called with each late message that finds no room, and with the time."""
+    """Queues the commits that wait for one peer, in the order of each lane.
+
+    ``overflow`` is called with each late message that finds no room, and with the time.
+    """
 
     def __init__(self, overflow: Callable[[Entry, float], None]) -> None:
         self._overflow = overflow

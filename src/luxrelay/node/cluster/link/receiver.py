@@ -70,7 +70,7 @@ class Receiver:
     """Handles the frames of one stream; its methods block.
 
     Args:
-        parts: The relay's.
+        parts: The relay's parts.
         peer: The sender.
 
     """

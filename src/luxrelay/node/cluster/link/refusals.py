@@ -17,7 +17,7 @@ PROBED_MESSAGES: Final = 2
 
 
 class RefusedMessages:
-    """Each message once, by topic."""
+    """Keeps the messages that a peer has refused for the moment, each once, by topic."""
 
     def __init__(self) -> None:
         self._topics: OrderedDict[NamespaceId, OrderedDict[Entry, None]] = OrderedDict()

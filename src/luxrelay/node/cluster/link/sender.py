@@ -41,7 +41,9 @@ _FRAMES_AT_ONCE: Final = 64
 
 
 class LinkSender:
-    """On the loop; ``due`` is signalled by the backlog.
+    """Serves one stream of a peer's subscription to this relay's commits.
+
+    It runs on the loop; ``due`` is signalled by the backlog.
 
     ``gained`` is called with the relays whose commits the peer has begun to get.
     """

@@ -96,7 +96,10 @@ class InboundLink:
 
 
 class LinkTable:
-    """Only the links write it, apart from the signs that a peer has returned."""
+    """Holds the state of the links to peers, for the relay's other parts to read.
+
+    Only the links write it, apart from the signs that a peer has returned.
+    """
 
     def __init__(self, listed: Collection[bytes], own: PeerId) -> None:
         self.inbound = {PeerId(each): InboundLink() for each in sorted(listed) if each != own}

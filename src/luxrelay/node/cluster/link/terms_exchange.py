@@ -35,7 +35,10 @@ _AGREE: Final = (
 
 
 class TermsExchange:
-    """On the loop; any thread may ask for the problems."""
+    """Sends each partner this relay's terms when they change, and reports the partner's.
+
+    It runs on the loop; any thread may ask for the problems.
+    """
 
     def __init__(
         self, parts: StreamParts, host: RelayHost, table: LinkTable, own: OwnTerms

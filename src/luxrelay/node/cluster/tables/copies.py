@@ -24,7 +24,9 @@ _LISTED_MAX: Final = 1024
 
 
 class TableCopies:
-    """Its methods block unless they say otherwise, and raise `LuxRelayError`.
+    """Answers peers' requests for this relay's tables, and takes entries from theirs.
+
+    Its methods block unless they say otherwise, and raise `LuxRelayError`.
 
     Args:
         store: Has the tables.

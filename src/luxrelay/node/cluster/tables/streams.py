@@ -62,7 +62,9 @@ class _Peer:
 
 
 class TableStreams:
-    """Both sides of the protocol; on the loop.
+    """Follows the feeds of the peers' tables, and serves this relay's.
+
+    It implements both sides of the protocol. It runs on the loop.
 
     Args:
         host: Has the connections.

@@ -44,11 +44,12 @@ _SCOPES: Final = {"read": Scope.READ, "publish": Scope.PUBLISH}
 
 
 class JwtVerifier:
-    """Used from the loop only; ``clock`` is monotonic seconds.
+    """Verifies the JSON Web Tokens that an application's backend signs for its users.
+
+    It is used from the loop only; ``clock`` is monotonic seconds.
 
     Raises:
         ConfigError: the key file cannot be used.
-
     """
 
     def __init__(

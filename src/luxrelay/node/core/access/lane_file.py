@@ -29,7 +29,10 @@ _RECORD_BYTES: Final = KEY_BYTES + NAMESPACE_BYTES
 
 
 class UserLaneFile:
-    """Not thread-safe. No method raises: without the file, budgets hold until a restart."""
+    """Saves which end user each lane is charged to, so that budgets outlast a restart.
+
+    It is not thread-safe. No method raises: without the file, budgets hold until a restart.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path = path

@@ -103,7 +103,7 @@ class WantedBlobs:
         Args:
             ttl_ms: How long the store keeps a blob.
             wanted_max: Headers that are remembered.
-            sender_max: Of these the most of one sender.
+            sender_max: The most remembered headers of one sender.
             largest: Bytes of the largest blob that the store keeps; no larger one is asked for.
             news: Called, by any thread, when there is something to ask for at once.
             unasked: Whether a namespace's blobs are asked for although no reader asks for them.

@@ -93,7 +93,7 @@ class CommitScheduler[Request: Schedulable]:
     """Queues publish requests, and starts or refuses their commits; it runs on the loop.
 
     Args:
-        limits: Of the lines.
+        limits: The limits of the waiting lines.
         load: Counts commits and refusals, and has the clock.
         slow_at_once: Slow requests of the operator that are under way; end users get half as many.
         start: Begins a batch. It calls its last argument when the batch has ended, in a later turn.

@@ -88,7 +88,9 @@ class _Turns:
 
 
 class ContestedLanes:
-    """Any thread may call it.
+    """Applies the rules that let several processes write with one signing key.
+
+    Any thread may call it.
 
     Args:
         store: Knows what is stored, and what has been displaced.

@@ -10,7 +10,10 @@ _LOOK_S: Final = 0.01, 0.25
 
 
 class CommitsUnderWay:
-    """Any thread may call it. It takes no lock, since each step is one operation on a set."""
+    """Tracks the batches whose validation has begun and that observers have not yet seen.
+
+    Any thread may call it. It takes no lock, since each step is one operation on a set.
+    """
 
     def __init__(self) -> None:
         self._tickets: set[object] = set()

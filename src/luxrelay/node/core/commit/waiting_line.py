@@ -82,7 +82,10 @@ class _Share:
 
 
 class WaitingLine[Request]:
-    """See the module's docstring; ``now`` is in monotonic seconds."""
+    """Queues publish requests for a commit, and refuses them when their delay is too long.
+
+    ``now`` is in monotonic seconds.
+    """
 
     def __init__(self, limits: LineLimits) -> None:
         self._limits = limits

@@ -26,7 +26,9 @@ _START_WAIT_S: Final = 3.0
 
 
 class FitnessMonitor:
-    """Any thread may read `current` and call `look`; the rest is for the loop.
+    """Holds the relay's current `Fitness`, and enforces it.
+
+    Any thread may read `current` and call `look`; the rest is for the loop.
 
     Args:
         observe: Returns what the checks see now. It must not block, or touch the disk.
@@ -34,7 +36,6 @@ class FitnessMonitor:
         has_peers: Whether other relays take messages too.
         incomplete: Returns why the history of one topic lacks messages, if it does.
         clock: Monotonic seconds.
-
     """
 
     def __init__(

@@ -39,7 +39,10 @@ _EXPIRING_PAUSE_MS_MAX: Final = 60_000
 
 
 class GroupOverview:
-    """Created on the loop; any thread may call it. ``members`` are those that this relay serves."""
+    """Describes one group for operators and for the other relays.
+
+    It is created on the loop; any thread may call it. ``members`` are those that this relay serves.
+    """
 
     def __init__(
         self,

@@ -79,7 +79,7 @@ class Groups:
     """Loads, creates, merges and deletes groups; on the loop, unless a method says otherwise.
 
     Args:
-        parts: Of the relay.
+        parts: The relay's parts.
         work: Its threads.
         with_topics: `Relay.with_topics`.
 

@@ -803,7 +803,7 @@ class GroupRunner:
 
     @asynccontextmanager
     async def _compared(self) -> AsyncIterator[None]:
-        """As `_reading`, once the state is known to fit the store."""
+        """Enter `_reading`, and first compare the state with the store if that is due."""
         async with self._reading():
             if self._unchecked_since is not None or self._state.arrivals.doubted:
                 await self._compare()

@@ -16,7 +16,10 @@ _REMEMBERED_MAX: Final = 16_384
 
 
 class ErasedFilter:
-    """Any thread may call it; it may ask the archive, and raises what that call raises."""
+    """Keeps a gateway from serving erased messages that its archive still has.
+
+    Any thread may call it; it may ask the archive, and raises what that call raises.
+    """
 
     def __init__(self, erasures: Erasures, archive: RelaySyncClient) -> None:
         self._erasures = erasures

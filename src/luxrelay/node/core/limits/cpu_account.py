@@ -154,7 +154,7 @@ class OperatorAccount(CpuAccount):
 
 
 class UserInDebtError(Exception):
-    """Not a refusal: the transport waits for an end user's ``account``, and asks again."""
+    """Tells the transport to wait for an end user's ``account`` and ask again; not a refusal."""
 
     def __init__(self, account: CpuAccount) -> None:
         super().__init__()

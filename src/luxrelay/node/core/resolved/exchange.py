@@ -33,7 +33,10 @@ _peer_text: Final = lru_cache(256)(peer_text)
 
 
 class MarkExchange:
-    """Not thread-safe, but any thread may read `links`, `ignored` and `crosses`."""
+    """Sends and applies a relay's resolved-time marks, as its roster allows.
+
+    It is not thread-safe, but any thread may read `links`, `ignored` and `crosses`.
+    """
 
     def __init__(
         self,

@@ -86,7 +86,10 @@ def spans_by_source(
 
 
 class ResolvedKeeper:
-    """Runs on the event loop."""
+    """Saves and publishes the relay's table of resolved times once a second.
+
+    It runs on the event loop.
+    """
 
     def __init__(
         self,

@@ -58,7 +58,10 @@ def _news(spans: Iterable[LostSpan], member: str, told: Told, since_ms: int) -> 
 
 
 class LossNotices:
-    """Runs on the event loop."""
+    """Notifies subscribers and groups of the other consortium members' possible losses.
+
+    It runs on the event loop.
+    """
 
     def __init__(self, resolved: ResolvedTime, config: RelayStoreConfig) -> None:
         self._resolved, self._config = resolved, config

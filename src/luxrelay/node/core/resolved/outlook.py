@@ -48,7 +48,10 @@ def possible_losses(table: ResolvedTable, member: MarkSource) -> list[LostSpan]:
 
 
 class PartnerOutlook:
-    """Thread-safe; no method reads the disk."""
+    """Tells queues, groups and history which messages the other members may still bring.
+
+    It is thread-safe; no method reads the disk.
+    """
 
     def __init__(self, resolved: ResolvedTime, store: RelayStore) -> None:
         self._resolved, self._store = resolved, store

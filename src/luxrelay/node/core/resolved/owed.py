@@ -86,7 +86,10 @@ class _Part:
 
 
 class OwedMessages:
-    """Thread-safe. A new list begins with a pending comparison of all messages."""
+    """Lists the messages that one peer has not answered yet.
+
+    It is thread-safe. A new list begins with a pending comparison of all messages.
+    """
 
     def __init__(self, name_of: Callable[[NamespaceId], str]) -> None:
         self._name_of = name_of

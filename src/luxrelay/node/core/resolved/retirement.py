@@ -17,7 +17,10 @@ RETIRED_FILE: Final = "luxrelay-retired"
 
 
 class RetirementOrder:
-    """Thread-safe. After an undo the relay refuses publishers until ``is_believed`` is false."""
+    """Follows the operator's order that a relay accept no more messages.
+
+    It is thread-safe. After an undo the relay refuses publishers until ``is_believed`` is false.
+    """
 
     def __init__(self, store_folder: Path, is_believed: Callable[[], bool]) -> None:
         self._is_believed = is_believed

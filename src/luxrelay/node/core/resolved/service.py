@@ -64,7 +64,9 @@ _STALLED_MS: Final = LIVE_TOLERANCE_MS + 10_000
 
 
 class ResolvedTime:
-    """Any thread may call `ask`, which reads no disk. The links and `keeper.py` use the loop.
+    """Gives readers and links the relay's resolved time.
+
+    Any thread may call `ask`, which reads no disk. The links and `keeper.py` use the loop.
 
     Args:
         store: Holds the saved table.
@@ -78,7 +80,6 @@ class ResolvedTime:
         is_outdated: Whether the store has been used since the table was saved, without records.
         follows_a_lost_store: Whether the store is new, and no peer knows what the last one had.
         sync_peers: The sync addresses of the other relays of its cluster.
-
     """
 
     def __init__(

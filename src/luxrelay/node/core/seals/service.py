@@ -11,12 +11,13 @@ from luxrelay.node.core.seals.signer import SealSigner
 
 
 class SealService:
-    """Created on the loop. Every call may raise `GatewayError`.
+    """Answers a client with this relay's seal, or with one fetched from another relay.
+
+    It is created on the loop. Every call may raise `GatewayError`.
 
     Args:
         signer: This relay's.
         fetch: Returns the note of the relay that a request names.
-
     """
 
     def __init__(self, signer: SealSigner, fetch: Callable[[SealRequest], Awaitable[str]]) -> None:

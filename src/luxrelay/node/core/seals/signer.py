@@ -20,16 +20,17 @@ from luxrelay.node.store.sealing.records import SealRecords
 
 
 class SealSigner:
-    """Any thread may call it.
+    """Signs a seal over what this relay has stored of a topic in a period.
+
+    Any thread may call it.
 
     Args:
-        identity: The relay's.
+        identity: The relay's signing key.
         records: The store's runs.
         resolved: Says whether more messages are expected.
         membership: Says who shares a topic.
         network: Its name.
         is_bound: Whether senders make bound signatures.
-
     """
 
     def __init__(

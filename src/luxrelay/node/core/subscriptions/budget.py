@@ -41,8 +41,8 @@ class PositionBudget:
     """Untrusted callers get a part, so that the operator always has room; on the loop.
 
     Args:
-        positions_max: Of all subscriptions.
-        each_max: Of one.
+        positions_max: The most positions of all subscriptions together.
+        each_max: The most positions of one subscription.
 
     """
 

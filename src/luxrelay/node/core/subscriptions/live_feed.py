@@ -82,7 +82,7 @@ class LiveFeed:
         store: What is read.
         work: Reads what is not in the store's memory.
         clock_ms: Unix milliseconds.
-        rows_max: Of its table.
+        rows_max: The most rows in its table.
         messages_max: In one write.
 
     """

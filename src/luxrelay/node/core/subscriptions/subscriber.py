@@ -94,7 +94,7 @@ class SubscriptionContext:
         feed: Reports commits.
         work: The threads that read, with the meter that subscribers are charged in.
         memory: The budget for the pages that are read and not yet sent.
-        limits: Of each subscription.
+        limits: The limits of each subscription.
         clock_ms: Unix milliseconds.
         in_order: Validates messages for ordered views.
         hosts: Whether the relay accepts messages of a namespace; may block.
@@ -138,7 +138,7 @@ class SubscriptionDriver:
     """One subscription, between the notices of its topics, the store and a sink.
 
     Args:
-        shared: Of the listener.
+        shared: What the listener's subscribers share.
         request: What it wants.
         sink: Gets its events.
         reservation: Counts its positions.

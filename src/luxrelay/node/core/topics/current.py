@@ -12,7 +12,10 @@ if TYPE_CHECKING:
 
 
 class CurrentTopics:
-    """Any thread may read it; ask at each use, or subscribe."""
+    """Holds the settings of a relay's topics, which change while it runs.
+
+    Any thread may read it; ask at each use, or subscribe.
+    """
 
     def __init__(self, config: NodeConfig) -> None:
         self.config = config

@@ -38,13 +38,14 @@ Names = Mapping[NamespaceId, str]
 
 
 class TopicDirectory:
-    """Any thread may call it; what changes names or reads heads blocks.
+    """Keeps the names of a relay's topics, and looks them up by id.
+
+    Any thread may call it; what changes names or reads heads blocks.
 
     Args:
         store: Has the rows and the messages.
         configured: Returns the topics that the operator has named.
         table: An empty one, to be filled; None if no other part reads it.
-
     """
 
     def __init__(

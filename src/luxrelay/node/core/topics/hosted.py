@@ -95,7 +95,7 @@ class HostedNamespaces:
 
         Args:
             configured: Those of the configuration.
-            patterns: Of the topics that are carried without being followed.
+            patterns: The patterns of the topics that are carried without being followed.
             network: Its name; policies of another one are refused.
             everything: Whether the node takes the headers of every namespace.
             followed_max: Most namespaces followed at run time.

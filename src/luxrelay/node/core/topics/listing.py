@@ -36,7 +36,10 @@ def selected(names: TopicDirectory, selection: TopicSelection, after: str = "") 
 
 
 class TopicListing:
-    """Methods block, and raise `GatewayError` for what the caller may not read."""
+    """Lists topics by name, within the limits of a caller's token.
+
+    Its methods block, and raise `GatewayError` for what the caller may not read.
+    """
 
     def __init__(self, names: TopicDirectory, caller: Caller) -> None:
         self._names = names

@@ -14,7 +14,10 @@ _MENTIONED_MAX: Final = 32_768
 
 
 class NameTable:
-    """Any thread may call it, and no call blocks. An unknown topic has the empty name."""
+    """Keeps the names of topics in memory.
+
+    Any thread may call it, and no call blocks. An unknown topic has the empty name.
+    """
 
     def __init__(self) -> None:
         self.listed: dict[NamespaceId, str] = {}

@@ -20,7 +20,10 @@ _CACHED_MAX: Final = 64
 
 
 class NodeFiles(Nodes):
-    """Any thread may read, and one at a time `add`. A hash may be cut to `ID_BYTES`."""
+    """Stores the hash trees that list retired signing keys' messages, a file for each node.
+
+    Any thread may read, and one at a time `add`. A hash may be cut to `ID_BYTES`.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder

@@ -85,7 +85,9 @@ class BatchTotals:
 
 
 class BatchFetcher:
-    """Any thread may call it.
+    """Fetches a backlog of small blobs, many in each request.
+
+    Any thread may call it.
 
     Args:
         peers: The gossip peers.
@@ -93,7 +95,6 @@ class BatchFetcher:
         order: Omits the peers that are not to be asked.
         blamed: Called when a peer has sent wrong data.
         has_relays: Whether there are sync peers, which only single requests reach.
-
     """
 
     def __init__(

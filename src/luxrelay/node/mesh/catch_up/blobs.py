@@ -33,7 +33,7 @@ class BlobCatchUp:
     """Has a `MissingBlobs` for as long as the connections to the sync peers last; any thread.
 
     Args:
-        context: The relay's.
+        context: The relay's context for catching up.
         ingest: Takes the blobs, and has the list of wanted ones.
         others: The gossip peers as sources; None when blob streams are off.
         config: Bounds of fetching.

@@ -43,7 +43,9 @@ class _ListCursor:
 
 
 class DisplacedSync:
-    """Its methods block; any thread may call them.
+    """Fetches the displaced messages of configured peers, and the winners of their slots.
+
+    Its methods block; any thread may call them.
 
     Args:
         store: Ours.
@@ -51,7 +53,6 @@ class DisplacedSync:
         parents: The namespaces that the relay keeps; None stands for all.
         by_pattern: Whether it keeps a further one.
         clock_ms: Unix milliseconds.
-
     """
 
     def __init__(

@@ -66,7 +66,7 @@ class CatchUpLoop:
     """One round of catching up, for every namespace this node carries.
 
     Args:
-        context: The relay's.
+        context: The relay's context for catching up.
         barrier: Opened by the first round in which a peer has answered.
         blobs: Fetches what the messages have come without.
         exchange_policies: Exchanges policy versions with these peers; returns whether ours have

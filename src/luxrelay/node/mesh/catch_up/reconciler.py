@@ -51,7 +51,7 @@ class Reconciler:
     """Compares the store with other relays, and fetches what it lacks; its methods block.
 
     Args:
-        context: The relay's.
+        context: The relay's context for catching up.
         plan: The window that is compared.
         turns: Chooses the contents of each comparison.
         compared: Called with the peer of a finished comparison, and whether all missing messages
@@ -80,7 +80,7 @@ class Reconciler:
 
     @property
     def _plan(self) -> ReconcilePlan:
-        """With a window that covers the longest time to live of now."""
+        """The plan for comparing, with a window that covers today's longest time to live."""
         plan = self._first_plan
         return replace(plan, ttl_ms=max(plan.ttl_ms, *self._store.config.ttls_ms()))
 

@@ -12,7 +12,10 @@ from luxrelay.node.mesh.catch_up.reconciler import Reconciler
 
 @dataclass(frozen=True, slots=True)
 class CatchUpSide:
-    """Any thread may call its own methods."""
+    """Bundles the three kinds of round that fetch from peers, and reports on them together.
+
+    Any thread may call its own methods.
+    """
 
     context: CatchUpContext
     loop: CatchUpLoop

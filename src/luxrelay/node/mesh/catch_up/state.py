@@ -89,7 +89,9 @@ class CatchUpTotals:
 
 
 class CatchUpState:
-    """`CatchUpLoop` records its rounds here; any thread may ask.
+    """Records how far catching up has come.
+
+    `CatchUpLoop` records its rounds here; any thread may ask.
 
     Args:
         has_peers: Whether the relay has sync peers.
@@ -97,7 +99,6 @@ class CatchUpState:
             start.
         handover: Knows what gossip has on its way over a slow link.
         steady_ms: A monotonic clock, in milliseconds.
-
     """
 
     def __init__(

@@ -53,12 +53,13 @@ class PacedMessage(NamedTuple):
 
 
 class AnnouncementPacer:
-    """``now`` is in monotonic seconds, ``now_ms`` in Unix milliseconds.
+    """Keeps a relay's own announcements within the rate limits of its peers.
+
+    ``now`` is in monotonic seconds, ``now_ms`` in Unix milliseconds.
 
     Args:
         limits: The relay's rates of live messages.
         topic_bytes_per_s: The router's quota of a topic; 0 for none.
-
     """
 
     def __init__(self, limits: LimitConfig, topic_bytes_per_s: float) -> None:

@@ -30,14 +30,15 @@ _LOOKUPS_MAX: Final = 2
 
 
 class PeerConfirmations:
-    """Both sides of the protocol; on the loop.
+    """Asks a peer which messages it has stored with their payloads, and answers the same.
+
+    It implements both sides of the protocol. It runs on the loop.
 
     Args:
         host: Has the connections.
         is_whole: Returns whether the store has a message with its payload; blocks.
         is_cut_off: Returns whether the node has lost the network. It then confirms nothing, because
             the light nodes that it still has would take their messages for delivered.
-
     """
 
     def __init__(

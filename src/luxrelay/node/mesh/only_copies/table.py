@@ -91,7 +91,10 @@ class TopicCopies:
 
 
 class OnlyCopies:
-    """Times are Unix milliseconds. ``lost`` is a count from an earlier run, with its time."""
+    """Tracks the messages published at this node that no peer has confirmed.
+
+    Times are Unix milliseconds. ``lost`` is a count from an earlier run, with its time.
+    """
 
     def __init__(self, lost: int = 0, lost_ms: int = 0, entries_max: int = ENTRIES_MAX) -> None:
         self.topics: dict[NamespaceId, TopicCopies] = {}

@@ -36,7 +36,10 @@ class _DeclinedTopic:
 
 
 class DeclinedHistory:
-    """``mark_s`` and ``now`` are in seconds."""
+    """Tracks the topics of which a chosen peer has history that this relay does not take.
+
+    ``mark_s`` and ``now`` are in seconds.
+    """
 
     def __init__(self, mark_s: float) -> None:
         self._mark_s = mark_s

@@ -30,13 +30,14 @@ _REMEDY: Final = (
 
 
 class RepairState:
-    """Any thread may call it; ``needs`` and ``declined`` only within `locked`.
+    """Records which messages a relay knows that it lacks, and reports them.
+
+    Any thread may call it; ``needs`` and ``declined`` only within `locked`.
 
     Args:
         rng: The jitter of retries.
         declined_s: The longest time for which declined messages mark a topic.
         clock: Monotonic seconds.
-
     """
 
     def __init__(

@@ -89,7 +89,7 @@ class _InboundSlot:
 
 
 class Inbound:
-    """Every inbound connection of one host.
+    """Serves every inbound connection of one host, from its socket to its end.
 
     Args:
         config: Limits and deadlines.
@@ -100,7 +100,6 @@ class Inbound:
         add: Registers a connection whose handshake is done.
         unwanted: What ``add`` raises for a peer that it refuses, and has counted itself.
         counters: Where the rest is counted.
-
     """
 
     def __init__(

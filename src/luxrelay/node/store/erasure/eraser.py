@@ -29,14 +29,15 @@ _FOLLOWER_S: Final = 30.0
 
 
 class StoreEraser:
-    """Any thread may call it, one sweep at a time; its methods block, and raise `StoreError`.
+    """Carries out the three steps by which a store obeys erasure orders.
+
+    Any thread may call it, one sweep at a time; its methods block, and raise `StoreError`.
 
     Args:
         gate: The store's.
         parts: Returns the store's ledger and writer, which a failed write replaces.
         deleting: Keeps tables from being dropped.
         tables: The topics' tables.
-
     """
 
     def __init__(

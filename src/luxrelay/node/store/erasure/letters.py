@@ -37,7 +37,10 @@ _Letter = tuple[bytes, NamespaceId, bytes]
 
 
 class LetterIndex:
-    """Any thread may read it, and the holder of the writer's lock change it."""
+    """Finds the dead letters and retries of a message, a sender or a topic.
+
+    Any thread may read it, and the holder of the writer's lock change it.
+    """
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger, self._slices, self._database = ledger, ledger.slices, ledger.slices.database

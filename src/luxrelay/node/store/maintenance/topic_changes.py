@@ -29,7 +29,10 @@ COUNTED_MAX: Final = 1_000_000
 
 
 class TopicChanges:
-    """Any thread may call it; its methods block, and raise `StoreError`."""
+    """Applies new settings of topics to an open store, and says what they would delete.
+
+    Any thread may call it; its methods block, and raise `StoreError`.
+    """
 
     def __init__(
         self,

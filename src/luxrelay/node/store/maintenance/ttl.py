@@ -158,7 +158,7 @@ class Mover:
     Args:
         database: The store's.
         config: Has the new times to live.
-        ledger: Of that database; nobody else may use either during a step.
+        ledger: That database's ledger; nobody else may use either during a step.
         now_ms: Wall clock.
         longest_ms: The longest time that a configuration may have given a topic's messages.
         doomed: For some topics, the timestamp before which their messages expire now.

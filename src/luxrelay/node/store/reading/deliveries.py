@@ -25,7 +25,10 @@ _ROWS_MAX: Final = 65_536
 
 
 class DeliveryRecords:
-    """Any thread may call it; what reads or writes the disk raises `StoreError`."""
+    """Reads and saves what the store knows for the resolved time.
+
+    Any thread may call it; what reads or writes the disk raises `StoreError`.
+    """
 
     def __init__(
         self,

@@ -14,13 +14,14 @@ from luxrelay.node.store.rocks import Database
 
 
 class FollowerReads:
-    """Any thread may call it; its methods raise `StoreError`.
+    """Reads the store for a client that follows topics and accounts for each message.
+
+    Any thread may call it; its methods raise `StoreError`.
 
     Args:
         database: The store's.
         gate: The store's.
         ledger: Returns the store's ledger, which a failed write replaces.
-
     """
 
     def __init__(self, database: Database, gate: CallBarrier, ledger: Callable[[], Ledger]) -> None:

@@ -24,7 +24,10 @@ class RunPressure(NamedTuple):
 
 
 class SealRecords:
-    """Any thread may call it; all but `pressure` may raise `StoreError`."""
+    """Gives the relay that signs seals access to the store's runs of messages.
+
+    Any thread may call it; all but `pressure` may raise `StoreError`.
+    """
 
     def __init__(self, gate: CallBarrier, parts: Callable[[], tuple[Ledger, StoreWriter]]) -> None:
         self._gate = gate

@@ -55,7 +55,10 @@ class TableRoom(NamedTuple):
 
 
 class TableIntake:
-    """Any thread may call it, within the store's gate unless a method reads no disk."""
+    """Copies newly stored messages into their tables, and keeps those within their room.
+
+    Any thread may call it, within the store's gate unless a method reads no disk.
+    """
 
     def __init__(self, tables: TopicTables) -> None:
         self._tables = tables

@@ -59,7 +59,10 @@ class TableEntry(NamedTuple):
 
 
 class TopicTable:
-    """Call it within the store's gate; all but `append` and `get` also need its `lock`."""
+    """Reads and writes the rows of one topic's table.
+
+    Call it within the store's gate; all but `append` and `get` also need its `lock`.
+    """
 
     def __init__(
         self,

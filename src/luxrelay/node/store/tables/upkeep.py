@@ -33,7 +33,10 @@ LogReader = Callable[[bytes], tuple[Sequence[TableEntry], bytes]]
 
 
 class TableUpkeep:
-    """Each method takes one step, within the store's gate and under the table's lock."""
+    """Brings one table up to date in bounded steps.
+
+    Each method takes one step, within the store's gate and under the table's lock.
+    """
 
     def __init__(self, table: TopicTable, terms: WriteTerms) -> None:
         self._table = table

@@ -24,7 +24,10 @@ from luxrelay.node.store.writing.releasing import ReleaseWrite
 
 
 class EraseWrite(ReleaseWrite):
-    """Each method is called once for a batch."""
+    """A write batch that deletes erased messages, and records their sequences.
+
+    Each method is called once for a batch.
+    """
 
     _EXPIRES = False
 

@@ -18,7 +18,10 @@ class Running(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class StreamExecution:
-    """Only `RelayStreamReader` replaces it; the planners get it as an argument."""
+    """The state of a streaming query, from its start until it stops.
+
+    Only `RelayStreamReader` replaces it; the planners get it as an argument.
+    """
 
     first: frozenset[str] | None = None
     """While a new query plans its first batch: the relays that were down at its start."""

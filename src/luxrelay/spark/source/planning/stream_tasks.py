@@ -78,7 +78,10 @@ class JudgedBatch(NamedTuple):
 
 
 class TaskPlanner:
-    """Its methods raise `SyncUnreachableError` while a needed relay is away, and for a loss."""
+    """Plans the tasks of a micro-batch whose end is in the checkpoint.
+
+    Its methods raise `SyncUnreachableError` while a needed relay is away, and for a loss.
+    """
 
     def __init__(self, options: SourceOptions, view: StreamView) -> None:
         self._options, self._view = options, view

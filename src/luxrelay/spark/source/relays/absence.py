@@ -40,7 +40,7 @@ class Coverage:
         options: What the read names.
         survey: The heads of the relays that answer.
         denied: The named topics that each relay's token does not allow.
-        dates: Of the lanes that a stream has read.
+        dates: The dates of the lanes that a stream has read.
 
     """
 

@@ -108,7 +108,7 @@ def gone_upto(reported: Collection[int], listed: int) -> int:
     """Return up to which sequence no relay expects a message that it does not serve.
 
     Args:
-        reported: Of each relay that knows the lane, up to where it expects no further message.
+        reported: Up to where each relay that knows the lane expects no further message.
         listed: How many relays the options list.
 
     """

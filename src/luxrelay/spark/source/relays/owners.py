@@ -221,7 +221,7 @@ class RowScreen:
     """A task's part: leaves out or marks the verified rows that do not count.
 
     Args:
-        policies: Of the owned topics.
+        policies: The policies of the owned topics.
         topics: All that the task reads. A relay only claims a row's topic, and its lane proves it.
         confirm: Called before the first refusal; returns as `await_policies`.
         fetch: Gets a node that a policy needs.

@@ -79,7 +79,10 @@ _LANES: Final = array(JsonType(LaneEntry.decode), LANES_MAX)
 
 
 class ClientFrame(JsonObject):
-    """Each subclass is a frame, whose ``type`` is the class's name in lower case."""
+    """The base of the frames that a client sends on a multiplexed WebSocket.
+
+    Each subclass is a frame, whose ``type`` is the class's name in lower case.
+    """
 
     ignored = ("type",)
 

@@ -59,8 +59,8 @@ class Scheduler:
     """The streams of one connection.
 
     Args:
-        writer: Of the connection.
-        nursery: Of the connection.
+        writer: The connection's writer.
+        nursery: The connection's nursery.
         turns: How many tasks may prepare a page for it at once.
         spare_pages: How many more may wait, so that a backlog keeps no other stream from reading.
         memory: Counts what waits for the client.

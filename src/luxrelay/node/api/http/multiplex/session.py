@@ -75,10 +75,10 @@ class MultiplexSession:
 
     Args:
         relay: Serves it.
-        counters: Of the listener.
-        quota: Of the listener.
+        counters: The listener's counters.
+        quota: The listener's quota of streams.
         faults: Logs unexpected errors.
-        caller: Of the handshake.
+        caller: The caller that made the handshake.
         socket: After the handshake.
         parts: The client takes long messages in parts.
     """

@@ -17,7 +17,7 @@ class StreamSocket:
     """A `FrameSocket` that announces whatever it sends as the events of one stream.
 
     Args:
-        scheduler: Of the connection.
+        scheduler: The connection's scheduler.
         number: The client's name for the stream.
         credit: Bytes that it may send; None for a stream that needs no credit.
 

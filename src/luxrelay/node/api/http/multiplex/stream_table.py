@@ -63,9 +63,9 @@ class StreamTable:
     Args:
         relay: Serves them.
         counters: Counts them and their events.
-        quota: Of the listener.
-        writer: Of the connection.
-        scheduler: Of the connection.
+        quota: The listener's quota of streams.
+        writer: The connection's writer.
+        scheduler: The connection's scheduler.
         owner: Who opened the connection; the quota counts for it whatever token comes later.
         on_subscribed: Called when a stream has started.
         problem_of: Returns the problem JSON of a failure.

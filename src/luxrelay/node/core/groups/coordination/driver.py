@@ -88,7 +88,10 @@ class Seat:
 
 
 class Coordination:
-    """On the loop, but any thread may call `clients`, `activity`, `coordinator` and `splits`."""
+    """Drives the election of coordinators, and places each member here or at a peer.
+
+    It runs on the loop, but any thread may call `clients`, `activity`, `coordinator` and `splits`.
+    """
 
     def __init__(
         self, groups: LocalGroups, parts: RelayParts, peers: GroupPeers, replication: Replication

@@ -150,14 +150,15 @@ class _Contest:
 
 
 class Election:
-    """All groups at one relay; call `drain` after any input.
+    """Chooses the coordinator of each group, which is the relay that hands out its jobs.
+
+    One instance serves all groups of a relay. Call `drain` after any input.
 
     Args:
         own_id: This relay's.
         listed: How many peers are configured.
         now: Monotonic seconds.
         epoch_ms: The Unix milliseconds at which the monotonic clock was 0.
-
     """
 
     def __init__(self, own_id: bytes, listed: int, now: float, epoch_ms: int) -> None:

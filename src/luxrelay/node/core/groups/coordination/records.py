@@ -23,7 +23,7 @@ _WITH_LOCAL_FIELDS: Final = (Caller, Missed, TopicLimit)
 
 
 class Converter(NamedTuple):
-    """Both directions for one type; ``read`` raises the built-in error that bad input causes."""
+    """Converts one type to JSON and back; on bad input, ``read`` raises a built-in error."""
 
     write: Callable[[Any], Any]
     read: Callable[[Any], Any]

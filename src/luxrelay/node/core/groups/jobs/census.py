@@ -70,7 +70,10 @@ class _Block(NamedTuple):
 
 
 class JobCensus:
-    """Any thread may call it, while the loop changes the jobs; ``table`` returns the group's."""
+    """Counts a group's unfinished and delayed jobs, and finds the oldest that is due.
+
+    Any thread may call it, while the loop changes the jobs; ``table`` returns the group's.
+    """
 
     def __init__(
         self, group: GroupMachine, store: RelayStore, table: Callable[[], WaitingTable]

@@ -83,7 +83,7 @@ class Dispatcher:
     """The members of one group and the jobs that may be delivered.
 
     Args:
-        settings: Of the group; the attribute may be replaced.
+        settings: The group's settings; the attribute may be replaced.
         counts: Where redeliveries are counted.
         changed: Called with each job whose attempts, delay or named member have changed.
 

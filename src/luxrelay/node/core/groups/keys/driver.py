@@ -40,12 +40,12 @@ class KeyDriver:
     It runs on the loop, unless a method says otherwise.
 
     Args:
-        parts: Of the relay.
+        parts: The relay's parts.
         state: The group.
         saved: What it was loaded from.
         peers: The other relays.
         changed: Has the group saved, sent to the peers and stepped.
-        step: Only the last.
+        step: Has the group stepped, without saving or sending it.
         warn: Logs a warning.
     """
 

@@ -62,7 +62,10 @@ type _Failed = Mapping[Park, int]
 
 
 class ParkedJobs:
-    """Any thread may call it; ``parks_of`` returns None for a group that is gone."""
+    """Counts the jobs that wait behind the parked record keys in a group's status.
+
+    Any thread may call it; ``parks_of`` returns None for a group that is gone.
+    """
 
     def __init__(
         self, store: RelayStore, parks_of: Callable[[GroupKey], ParkedKeys | None]

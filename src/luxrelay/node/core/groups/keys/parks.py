@@ -23,7 +23,10 @@ NO_PLACE: Final = bytes(ORDER_BYTES)
 
 
 class ParkedKeys:
-    """On the loop, but any thread may call `of_letter` and `parked`."""
+    """Keeps the record keys of one group whose jobs wait behind a dead letter.
+
+    It runs on the loop, but any thread may call `of_letter` and `parked`.
+    """
 
     def __init__(self) -> None:
         self._all: dict[str, tuple[int, Park]] = {}

@@ -26,7 +26,10 @@ before, and only has to get through one step, or a failure of the disk."""
 
 @dataclass(slots=True)
 class LaneProgress:
-    """Each sequence up to the position was read, has expired, or is in one of two lists."""
+    """Tracks which sequences of one lane a group has read, and which it has yet to read.
+
+    Each sequence up to the position was read, has expired, or is in one of two lists.
+    """
 
     namespace_id: NamespaceId
     checkpoint: Checkpoint = field(default_factory=Checkpoint)

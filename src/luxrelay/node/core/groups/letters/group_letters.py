@@ -27,7 +27,10 @@ _LOOKED_AT_MAX: Final = 1024
 
 
 class GroupLetters:
-    """On the loop, while nothing else changes the group's lanes."""
+    """Publishes the dead letters of one group, and notices when they are evicted.
+
+    It runs on the loop, while nothing else changes the group's lanes.
+    """
 
     def __init__(
         self,

@@ -42,7 +42,7 @@ class Expiry:
     """The periodic check of one group.
 
     Args:
-        store: The relay's.
+        store: The relay's store.
         topic: The group's.
         state: The group.
         idle_max: How many lanes without messages it remembers.

@@ -33,7 +33,10 @@ _MARGIN_MS: Final = 2000
 
 
 class Absence:
-    """On the loop; ``now`` is in monotonic seconds."""
+    """Tracks the time that this relay has missed at one peer, and that peer has missed here.
+
+    It runs on the loop; ``now`` is in monotonic seconds.
+    """
 
     def __init__(self, store: RelayStore, peer: bytes, clock_ms: Callable[[], int]) -> None:
         self._store, self._clock_ms, self._key = store, clock_ms, b"apart/" + peer

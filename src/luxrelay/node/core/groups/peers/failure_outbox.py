@@ -16,7 +16,10 @@ _Call = Callable[[GroupOffer], Awaitable[Sequence[GroupOffer]]]
 
 
 class FailureOutbox:
-    """On the loop. After a `send` that has failed, call `send_all`."""
+    """Queues the failed attempts of jobs that one peer has yet to receive.
+
+    It runs on the loop. After a `send` that has failed, call `send_all`.
+    """
 
     def __init__(self) -> None:
         self._due: _Failures = {}

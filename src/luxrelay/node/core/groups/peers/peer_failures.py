@@ -25,7 +25,10 @@ from luxrelay.node.core.parts import RelayParts
 
 
 class PeerFailures:
-    """On the loop; the arguments are those of `PeerProgress`."""
+    """Lists the failed attempts of one group's jobs for its peers, and merges theirs.
+
+    It runs on the loop; the arguments are those of `PeerProgress`.
+    """
 
     def __init__(
         self,

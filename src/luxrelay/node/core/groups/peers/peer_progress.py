@@ -41,7 +41,7 @@ class PeerProgress:
     """One group's side of the exchange of progress; it runs on the loop.
 
     Args:
-        parts: Of the relay.
+        parts: The relay's parts.
         work: Its threads.
         state: The group.
         waiting: Has its jobs that wait on disk, and its finished ids.

@@ -158,7 +158,11 @@ class _ReplicationPeer:
 
 
 class Replication:
-    """Both sides of the exchange; on the loop, but any thread may call `members`."""
+    """Sends the progress of groups to the configured peers, and merges theirs.
+
+    It implements both sides of the exchange. It runs on the loop, but any thread may call
+    `members`.
+    """
 
     def __init__(self, groups: Replica, parts: RelayParts) -> None:
         self._groups, self._clock_ms = groups, parts.clock_ms

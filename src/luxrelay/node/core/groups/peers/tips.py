@@ -82,7 +82,10 @@ class _Growth:
 
 
 class PeerTips:
-    """Both sides of the protocol; on the loop."""
+    """Asks the peers how far the lanes of a topic have grown.
+
+    It implements both sides of the protocol. It runs on the loop.
+    """
 
     def __init__(self, parts: RelayParts) -> None:
         self._parts = parts

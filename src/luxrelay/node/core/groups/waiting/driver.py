@@ -86,7 +86,7 @@ class WaitingDriver:
     """One group's use of its table. Call its coroutines with the lock on the group's reads.
 
     Args:
-        parts: Of the relay.
+        parts: The relay's parts.
         work: Its threads.
         state: The group.
         path: The table's file.

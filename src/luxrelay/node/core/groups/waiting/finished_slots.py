@@ -27,7 +27,11 @@ _UNSAVED_MAX: Final = 131_072
 
 
 class FinishedSlots:
-    """On the loop, but for the methods that block; ``table`` returns the group's present one."""
+    """Remembers the messages that a queue's group has finished, while a peer may not know.
+
+    It runs on the loop, except for the methods that block; ``table`` returns the group's present
+    one.
+    """
 
     def __init__(self, table: Callable[[], WaitingTable], now_ms: int) -> None:
         self._table = table

@@ -84,13 +84,14 @@ type _Use = Callable[[], AbstractContextManager[Connection]]
 
 
 class IdTable:
-    """Its methods block and raise `OSError`; only one at a time may `index`, `expire` or `evict`.
+    """Stores, in a group's table, the ids for which jobs have run.
+
+    Its methods block and raise `OSError`; only one at a time may `index`, `expire` or `evict`.
 
     Args:
         exists: Returns whether the table has a file.
         using: Locks the table.
         changing: Does that for a transaction.
-
     """
 
     def __init__(self, exists: Callable[[], bool], using: _Use, changing: _Use) -> None:

@@ -91,13 +91,14 @@ _WIDEN_DROPPED: Final = (
 
 
 class WaitingTable:
-    """Any thread may call its methods. They block, and raise `OSError`.
+    """Stores a group's waiting jobs, finished ids and finished slots in SQLite.
+
+    Any thread may call its methods. They block, and raise `OSError`.
 
     Args:
         path: Its file.
         version: What the group's file names.
         exists: False for a table that is yet to be created.
-
     """
 
     def __init__(self, path: Path, version: TableVersion, *, exists: bool) -> None:
