@@ -29,7 +29,7 @@ from luxrelay.node.store.quotas import BroughtBytes, QuotaAccounts, has_letters
 from luxrelay.node.store.released import ReleasedRanges
 from luxrelay.node.store.rocks import Database
 from luxrelay.node.store.room import crowds_bytes
-from luxrelay.node.store.routes import decode_route
+from luxrelay.node.store.routes import AcceptedBy, decode_route
 from luxrelay.node.store.sealing.table import RunTable
 from luxrelay.node.store.slices import Slices
 
@@ -227,6 +227,13 @@ class Ledger:
             return True
         spans = self.released.within(state.namespace_id, seq, seq)
         return any(timestamp <= span.newest_ms for span in spans)
+
+    def evicted_ms(self, topic: NamespaceId) -> int:
+        """Return a date after which a topic has evicted or released nothing; 0 if it never has."""
+        times = filter(None, (self.deletions.times.get((topic, by)) for by in AcceptedBy))
+        newest_ms = max((each.expired_ms for each in times), default=0)
+        lanes = list(self.states.values()) if newest_ms else []
+        return newest_ms if any(x.evicted and x.parent == topic for x in lanes) else 0
 
     def tree_nodes(self) -> list[bytes]:
         """Return a snapshot of the level-1 hashes; writers wait only for a copy, not the hashing.

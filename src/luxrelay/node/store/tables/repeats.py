@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from hashlib import sha256
 from typing import Final
 
-from luxrelay.bus.erasure.orders import Erasures
+from luxrelay.bus.erasure.orders import Erasures, OrderScope
 from luxrelay.bus.records.repeats import repeat_name
 from luxrelay.bus.tables.keyed import ORDER_BYTES, KeyedRecord, key_hash, order_ms
 from luxrelay.node.store import layout
@@ -36,7 +36,8 @@ class RepeatFinder:
         table: Has the rows.
         window_ms: For how long an id counts.
         oldest_ms: The ids of older records are forgotten.
-        erasures: The ids of an erased key are free again.
+        erasures: The ids of an erased key or topic are free again.
+        deleted_ms: So are those up to this time, when the topic was deleted.
         is_refused: Returns whether the policy now refuses the record with an order.
     """
 
@@ -46,10 +47,15 @@ class RepeatFinder:
         window_ms: int,
         oldest_ms: int,
         erasures: Erasures,
+        *,
+        deleted_ms: int,
         is_refused: Callable[[bytes], bool],
     ) -> None:
         self._table = table
         self._erased_keys = erasures.keys.get(table.topic, {})
+        erased_ms = erasures.until_ms[OrderScope.TOPIC].get(table.topic, -1)
+        self.emptied_ms = max(erased_ms, deleted_ms or -1)
+        """The time up to which the whole topic is deleted or erased, or -1."""
         self._is_refused = is_refused
         self._window_ms = window_ms
         self._oldest_ms = oldest_ms
@@ -96,10 +102,11 @@ class RepeatFinder:
                     own[name] = uses[0]
                     continue
                 erased_ms = self._erased_keys.get(key_hash(self._table.topic, key), -1)
-                inside = sorted({*uses, *self._uses_in(held, erased_ms)})
+                freed_ms = max(erased_ms, self.emptied_ms)
+                inside = sorted({*uses, *self._uses_in(held, freed_ms)})
                 own[name] = b"".join([inside[0], *inside[1:][-_LAST_USES:]])
-                earlier = self._uses_in(unsaved.get(name) or before, erased_ms)
-                around = [*earlier, *inside, *self._uses_in(after, erased_ms)]
+                earlier = self._uses_in(unsaved.get(name) or before, freed_ms)
+                around = [*earlier, *inside, *self._uses_in(after, freed_ms)]
                 found += ((key, *each) for each in self._repeats(around))
             prefix = self._table.key(rows.IDS, start_ms.to_bytes(8))
             table = self._table.database.table(layout.TABLES)
@@ -118,7 +125,7 @@ class RepeatFinder:
                 yield use, recent[0]
 
     def _uses_in(self, row: bytes | None, after_ms: int) -> list[bytes]:
-        """Return the uses of a row that are neither erased nor refused."""
+        """Return the uses of a row that are neither freed nor refused."""
         if not row:
             return []
         # No row is long enough to be a multiple of both sizes.

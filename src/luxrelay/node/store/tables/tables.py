@@ -11,6 +11,7 @@ large steps, which any read completes, so a read sees all that was acknowledged 
 *A table without its setting* still takes the changes and deletions of its keys. So it can go on
 when the setting returns, and a relay that was away meanwhile brings no old value back.
 *An expired message never enters a table*, since its deletion may be gone from every log.
+Likewise a table begins after the last eviction, which may take a deletion and leave its value.
 *Nothing here is synced.* What a crash loses is folded again, or read again from the log.
 
 Source: docs/explanation/store.md.
@@ -187,7 +188,7 @@ class TopicTables:
                 raise StoreError(TOO_MANY, where=name, hint="use fewer topics", code="store.full")
             if layout.TABLES not in self.database.names:
                 self.database.create(layout.TABLES)
-            table = self._new(topic, TableState(name))
+            table = self._new(topic, TableState(name, reread=self._log_start(topic)))
             table.save(table.state, self.database.batch())
             self._tables[topic] = table
             self.in_use = True
@@ -230,10 +231,14 @@ class TopicTables:
             is_outdated = now_ms - table.state.off_ms > OFF_MS_MAX
             if is_outdated or (missed and not self.is_logged(missed, now_ms)):
                 table.clear()
-            else:
-                state = replace(table.state, off_ms=0, missed="", reread="")
-                table.save(state, self.database.batch())
+            state = replace(table.state, off_ms=0, missed="", reread=self._log_start(table.topic))
+            table.save(state, self.database.batch())
         self.note_change(table)
+
+    def _log_start(self, topic: NamespaceId) -> str:
+        """Return the order, in hex, from which the log lacks no evicted message of a topic."""
+        evicted_ms = self._parts()[0].evicted_ms(topic)
+        return (evicted_ms + 1).to_bytes(8).hex() if evicted_ms else ""
 
     def note_change(self, table: TopicTable) -> None:
         """Report that a table's feed has grown, or has begun again."""

@@ -32,6 +32,7 @@ from luxrelay.bus.tables.keyed import (
     key_hash,
     last_order,
     order_content_id,
+    order_ms,
 )
 from luxrelay.node.store import layout
 from luxrelay.node.store.tables import rows
@@ -90,7 +91,8 @@ class TableWrite:
             terms.id_window_ms,
             oldest_ms,
             terms.erasures,
-            lambda order: refuses(order_content_id(order)),
+            deleted_ms=terms.deleted_ms,
+            is_refused=lambda order: refuses(order_content_id(order)),
         )
         self._old_ids: set[OpenEntry] = set()
         """The entries with ids that the rows of ids may not cover."""
@@ -292,6 +294,8 @@ class TableWrite:
         if before.marks.repeats:
             # A repeat counts after all if the policy has come to refuse its original.
             repeats = {x: y for x, y in before.marks.repeats if y not in refused} | repeats
+        if repeats:
+            repeats = self._without_freed(repeats, before.marks)
         candidates = held + offered
         if self._old_ids and any(entry in self._old_ids for _, _, entry in offered):
             repeats = dict(self._ids.among((x[2], x[1]) for x in candidates)) | repeats
@@ -314,6 +318,17 @@ class TableWrite:
             kept[0][2].row.newest |= 1 << kept[0][1]
         slots = [(entry.number, index) for _, index, entry in kept]
         return KeyRow(slots, marks, self._mark_number(name, before, marks), is_shared)
+
+    def _without_freed(self, repeats: dict[bytes, bytes], before: KeyMarks) -> dict[bytes, bytes]:
+        """Return the repeats whose ids still count, and have the others read from the log again.
+
+        A topic's deletion or erasure may act here only after a later record that reuses an id.
+        """
+        freed_ms = self._ids.emptied_ms
+        self._withdrawn_from += (
+            x for x, y in before.repeats if order_ms(y) <= freed_ms < order_ms(x)
+        )
+        return {x: y for x, y in repeats.items() if order_ms(y) > freed_ms}
 
     def _originals(
         self, marks: KeyMarks, before: KeyMarks, kept: list[_Record], candidates: list[_Record]

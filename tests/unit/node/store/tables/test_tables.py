@@ -16,7 +16,7 @@ from relay_pages import PARENT, now_ms
 from releases import source_of
 
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
-from luxrelay.bus.erasure.orders import Order
+from luxrelay.bus.erasure.orders import Order, OrderScope
 from luxrelay.bus.records.excerpt import Excerpt
 from luxrelay.bus.records.fields import encode_fields
 from luxrelay.bus.records.record import records_of
@@ -58,8 +58,9 @@ class Shop:
         self.store.tables.follow(rules)
         self.store.tables.expect()
 
-    def message(self, values, *, ahead_ms=0, replicated=False):
-        rows = [(x or b"", encode_fields(key=key, deleted=x is None)) for key, x in values.items()]
+    def message(self, values, *, ahead_ms=0, replicated=False, record_id=None):
+        fields = partial(encode_fields, id=record_id)
+        rows = [(x or b"", fields(key=key, deleted=x is None)) for key, x in values.items()]
         signed = signed_pack(self.signer, *rows, time_ms=self.now + ahead_ms, version=2)
         header = MsgHeader.decode(signed.header)
         return IncomingMessage(
@@ -182,6 +183,30 @@ def test_a_deleted_topic_loses_its_records_and_an_empty_table_its_place(shop):
     assert shop.values() == {"again": b"3"}
 
 
+@pytest.mark.parametrize("is_late", [False, True], ids=["at once", "after the next write"])
+@pytest.mark.parametrize("way", ["deleted", "erased"])
+def test_a_topic_that_was_emptied_has_its_ids_free_again(shop, way, is_late):
+    shop.put({"S1": b"old"}, record_id="7")
+    assert shop.values() == {"S1": b"old"}
+    ended_ms, tables = shop.now + 5, shop.store.tables
+    shop.now += 10
+    if is_late:
+        shop.put({"S1": b"new"}, record_id="7")
+        assert shop.values() == {"S1": b"old"}
+    if way == "deleted":
+        tables.follow(replace(tables.rules, deleted_ms=lambda _: ended_ms))
+    else:
+        orders = [Order(OrderScope.TOPIC, PARENT, ended_ms)]
+        shop.store.eraser.enforce(orders)
+        shop.store.eraser.sweep(orders)
+    if not is_late:
+        shop.put({"S1": b"new"}, record_id="7")
+    assert shop.values() == {"S1": b"new"}
+    shop.now += 1
+    shop.put({"S1": b"a repeat"}, record_id="7")
+    assert shop.values() == {"S1": b"new"}
+
+
 def test_a_sparse_pack_is_cut(shop):
     shop.put({f"S{n}": noise(n, 100) for n in range(200)})
     shop.put(dict.fromkeys((f"S{n}" for n in range(190)), b"small"))
@@ -302,6 +327,26 @@ def test_a_new_table_begins_with_the_messages_that_have_not_expired(shop):
     shop.put({"young": b"2"})
     shop.is_kept = True
     assert shop.values() == {"young": b"2"}
+
+
+@pytest.mark.parametrize("had_table", [False, True])
+def test_a_table_shows_no_value_whose_deletion_was_evicted_before(stack, tmp_path, had_table):
+    shop = Shop(stack, tmp_path, replace(CONFIG, namespace_quotas={PARENT: 200_000}))
+    kept = {"kept": b"0"} if had_table else {}
+    if had_table:
+        shop.put(kept)
+        shop.store.tables.note_off(shop.table(), shop.now)
+    shop.is_kept = False
+    shop.put({"deleted": b"1", "replaced": b"1"})
+    shop.change_sender()  # the largest lane is evicted first
+    shop.put({"deleted": None, "replaced": b"2"})
+    for number in range(12):
+        shop.now += 1
+        shop.put({"busy": noise(number)})
+    for table in shop.store.tables:
+        shop.store.tables.fold(table, shop.now)
+    shop.is_kept = True
+    assert shop.values() == kept | {"busy": noise(11)}
 
 
 def test_a_table_without_the_setting_follows_only_its_own_keys(shop):
