@@ -23,6 +23,7 @@ from luxrelay.bus.records.record import records_of
 from luxrelay.bus.tables.keyed import key_hash
 from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner
+from luxrelay.node.erasure.table_keys import key_orders
 from luxrelay.node.folder import DataFolder
 from luxrelay.node.health.tables import table_problems
 from luxrelay.node.store import IncomingMessage, PutOutcome, RelayStore, RelayStoreConfig
@@ -205,6 +206,21 @@ def test_a_topic_that_was_emptied_has_its_ids_free_again(shop, way, is_late):
     shop.now += 1
     shop.put({"S1": b"a repeat"}, record_id="7")
     assert shop.values() == {"S1": b"new"}
+
+
+def test_another_sender_can_reuse_the_recent_ids_of_an_erased_one(shop):
+    shop.put({"long ago": b"wrong"}, record_id="6")
+    shop.now += shop.store.tables.rules.id_window_ms
+    shop.put({"without an id": b"wrong"})
+    shop.put({"S1": b"wrong"}, record_id="7")
+    assert len(shop.values()) == 3
+    orders = [Order(OrderScope.SENDER, shop.message({"S1": b""}).header.sender_address, shop.now)]
+    orders += key_orders(shop.store, orders)
+    shop.store.eraser.enforce(orders)
+    shop.store.eraser.sweep(orders)
+    shop.change_sender()
+    shop.put({"S1": b"right"}, record_id="7")
+    assert (shop.values(), len(orders)) == ({"S1": b"right"}, 2)
 
 
 def test_a_sparse_pack_is_cut(shop):
