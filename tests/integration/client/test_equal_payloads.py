@@ -12,11 +12,11 @@ from luxrelay.errors import ClientUnreachableError, PublishError
 
 from .conftest import PATIENCE_S, held, now_ms
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("uncorrected_clock")]
 
 
 @pytest.fixture
-def stopped(uncorrected_clock):
+def stopped():
     """A configuration whose clock stands still."""
     now = now_ms()
     return PublisherConfig(clock_ms=lambda: now)

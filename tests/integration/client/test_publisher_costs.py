@@ -58,7 +58,7 @@ def signed(monkeypatch):
 
 
 @pytest.fixture
-def clock(uncorrected_clock):
+def clock(uncorrected_clock):  # noqa: ARG001  a fixture
     """A clock that moves only when the test moves it."""
     return [now_ms()]
 
