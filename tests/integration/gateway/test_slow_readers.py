@@ -86,6 +86,22 @@ def test_stalled_readers_make_room_for_one_that_reads(stand, eventually, route):
     eventually(lambda: memory.held_bytes == 0)
 
 
+@pytest.mark.parametrize("group", [None, "packers"])
+def test_a_lone_reader_fits_although_a_message_exceeds_the_budget(stand_with, group):
+    stand = stand_with(answers_bytes_max=2 * MIB)
+    signer, blob = LaneSigner(SigningKey.generate(), PARENT), random.Random(1).randbytes(MIB)
+    stand.publish([signer.sign(blob, now_ms()) for _ in range(3)])
+
+    with (
+        Client(stand.address, stand.token("read", "publish")) as client,
+        client.subscribe(TOPIC, group=group) as messages,
+    ):
+        received = [messages.receive(20) for _ in range(3)]
+
+    assert stand.relay.memory.evicted == 0
+    assert [each.header.seq for each in received] == [1, 2, 3]
+
+
 @pytest.mark.parametrize("route", ["events", "multiplexed"])
 def test_the_buffers_of_evicted_readers_are_freed(stand, eventually, route):
     """Without waiting for the collector's own schedule, which ignores the size of objects."""

@@ -8,7 +8,8 @@ read took until its client has taken that. As the budget fills, three rules appl
 1. A subscriber's pages shrink with the number of readers that hold memory.
 2. From three quarters on, reads wait, and callers take turns. A reader that has held its memory for
    `PATIENCE_S` is then evicted, so that stalled readers cannot stop the others.
-3. Above the limit, readers are evicted at once. One reader always fits.
+3. Above the limit, readers are evicted at once. One reader always fits: a stream and its connection
+   both count a page while it passes between them, so neither evicts the other.
 
 The victim is the largest share of the caller that holds most. It loses no message, since it resumes
 at its position. Callers without an operator's token have a quarter of the budget.
@@ -19,6 +20,7 @@ import gc
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Final
 
 import trio
@@ -44,6 +46,8 @@ _ABANDONED_PART: Final = 4
 _UNTRUSTED_PART: Final = 4
 _PAGE_PARTS: Final = 8
 _SPARE_READERS: Final = 4
+_ENCLOSING: Final[ContextVar[MemoryShare | None]] = ContextVar("enclosing_share", default=None)
+"""The share of the `ReaderMemory.reading` block in which a task runs, or was started."""
 
 
 def page_cost_bytes(page_bytes_max: int) -> int:
@@ -70,7 +74,11 @@ class _Pool:
         by_caller: Counter[str] = Counter()
         for each in self.holders:
             by_caller[each.caller] += each.held_bytes
-        candidates = (x for x in self.holders if x.since <= since_max and x is not spared)
+        candidates = (
+            x
+            for x in self.holders
+            if x.since <= since_max and not (spared and spared.is_same_reader(x))
+        )
         return max(candidates, key=lambda x: (by_caller[x.caller], x.held_bytes), default=None)
 
 
@@ -109,10 +117,12 @@ class ReaderMemory:
         """
         with trio.CancelScope() as scope:
             share = self.share(lambda _: scope.cancel())
+            entered = _ENCLOSING.set(share)
             try:
                 yield share
                 share.release()  # all was sent, so nothing is abandoned
             finally:
+                _ENCLOSING.reset(entered)
                 share.close()
         if scope.cancelled_caught:
             raise _too_slow()
@@ -192,6 +202,8 @@ class MemoryShare:
         self._is_closed = False
         self._is_small = False
         """The last thing that it has sent was too small to count."""
+        self.enclosing = _ENCLOSING.get()
+        """For a stream of a multiplexed connection, the connection's share."""
         self.caller = caller
         self.end = end
         self.held_bytes = 0
@@ -213,6 +225,10 @@ class MemoryShare:
         pool = self._pools[0]
         cost_bytes = pool.bytes_max // _PAGE_PARTS // (len(pool.holders) + _SPARE_READERS)
         return 1 << (max(cost_bytes // COPIES, FREE_BYTES).bit_length() - 1)
+
+    def is_same_reader(self, other: MemoryShare) -> bool:
+        """Return whether another share is this one, its connection's, or one of its streams'."""
+        return other is self or other is self.enclosing or other.enclosing is self
 
     async def reserve(self, size_bytes: int = READ_COST_BYTES) -> None:
         """Give up what it has, wait for room, and reserve memory until the next `hold`.
