@@ -299,7 +299,9 @@ def _unsent(read: int, numbers: list[int], before: PublisherStats, after: Publis
     """
     unstored = numbers[after.stored - before.stored :]
     in_order = (after.refused, after.unknown) == (before.refused, before.unknown)
-    words = f"{read - len(unstored):,} of the {read:,} lines read are known as stored"
+    # Blank lines behind the first that is not stored do not count, since users go on from there.
+    done = unstored[0] - 1 if in_order and unstored else read - len(unstored)
+    words = f"{done:,} of the {read:,} lines read are known as stored"
     if in_order and unstored:
         return f"{words}; the first that is not: line {unstored[0]}"
     return words

@@ -160,8 +160,9 @@ def test_only_the_named_fields_of_a_line_are_judged(run, publish, relay, topic):
 
 
 def test_blank_lines_count_in_the_number_of_the_first_unsent_line(run, publish):
-    code, _, err = run(*publish, "--key-field", "k", stdin=b'{"k": 1}\n\n\n{}\n{"k": 3}\n')
-    assert (code, "the first that is not: line 4" in err) == (1, True), err
+    code, _, err = run(*publish, "--key-field", "k", stdin=b'{"k": 1}\n\n\n{}\n\n{"k": 3}\n')
+    said = "3 of the 6 lines read are known as stored; the first that is not: line 4"
+    assert (code, said in err) == (1, True), err
 
 
 @pytest.mark.parametrize(
