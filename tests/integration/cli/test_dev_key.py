@@ -36,3 +36,14 @@ def test_changes_and_erasures_need_no_key_option(tmp_path, monkeypatch, capsys):
             run(f"topic delete {TOPIC} --yes")
         finally:
             dev.terminate()
+
+    # What the key has signed counts after a restart, and the relay does not warn of it.
+    with subprocess.Popen(
+        words, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+    ) as dev:
+        try:
+            assert any(line.startswith("ready") for line in dev.stdout)
+            assert "alice" in run("token list")
+        finally:
+            dev.terminate()
+        assert "does not list" not in dev.stderr.read()

@@ -119,12 +119,15 @@ def _run(arguments: argparse.Namespace) -> int:
     with file_errors(path, "the configuration"):
         _configure(path, arguments.port)
 
+    def with_own_key(config: NodeConfig) -> NodeConfig:
+        keys = config.erase_keys or (read_or_create(path.with_name(ERASE_KEY_FILE)).public_field,)
+        return replace(config, erase_keys=keys)
+
     def read() -> NodeConfig:
-        config = _with_local_readers(load_config(path, os.environ))
+        config = _with_local_readers(load_config(path, os.environ, add_defaults=with_own_key))
         config = _with_every_name(_with_local_pages(config))
         network_id = config.network_id or _network_id(path.with_name(_NETWORK_ID_FILE))
-        keys = config.erase_keys or (read_or_create(path.with_name(ERASE_KEY_FILE)).public_field,)
-        return replace(config, kzg=config.kzg or "auto", network_id=network_id, erase_keys=keys)
+        return replace(config, kzg=config.kzg or "auto", network_id=network_id)
 
     config = read()
     if not config.gateway.listen:

@@ -3,7 +3,7 @@
 An invalid value is reported with its file, its line and what was expected.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -26,18 +26,25 @@ FILE_BYTES_MAX: Final = 4 * 1024 * 1024
 """Largest configuration file that is read."""
 
 
-def load_config(path: Path, environ: Mapping[str, str] | None = None) -> NodeConfig:
+def load_config(
+    path: Path,
+    environ: Mapping[str, str] | None = None,
+    *,
+    add_defaults: Callable[[NodeConfig], NodeConfig] = lambda config: config,
+) -> NodeConfig:
     """Return the checked configuration of a TOML file, with the topics of the relay's cluster.
 
     Args:
         path: The file.
         environ: Variables that override it; see `luxrelay.base.settings.load`.
+        add_defaults: Completes the file's settings, before the cluster's changes are applied.
 
     Raises:
         ConfigError: the file cannot be read or a value is invalid; names file and line.
 
     """
     config = parse_config(_text_of(path), source=str(path), base=path.parent, environ=environ)
+    config = add_defaults(config)
     try:
         changes = read_changes(config.data_dir).in_force()
     except NodeError as error:
