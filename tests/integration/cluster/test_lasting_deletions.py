@@ -8,7 +8,7 @@ from clusters import Cluster
 from forked import run_command
 from releases import run_from, source_of
 
-from luxrelay import Client
+from luxrelay import Client, Group
 from luxrelay.bus import SigningKey
 from luxrelay.bus.changes.change import Change, ChangeSubject
 from luxrelay.keyfile import create_key_file, read_key_file
@@ -58,6 +58,25 @@ def test_a_restored_relay_serves_nothing_deleted_while_another_is_down(relays, e
             assert relays.readable(number, topic) == [b"new"]
         with Client(relays.relay(number)) as client:
             assert client.get(VAN, "a").text == "old"
+
+
+@pytest.mark.parametrize("relays", [2], indirect=True)
+def test_a_deletion_frees_the_parked_keys_and_the_ids_of_a_group(relays):
+    group = Group("billing", ordered="key")
+    with Client(relays.relay(1)) as client, client.subscribe(TRUCK, group=group) as jobs:
+        client.publish(TRUCK, "done", key="a", id="1")
+        jobs.receive(WAIT_S).ack(wait=True)
+        client.publish(TRUCK, "fails", key="b")
+        jobs.receive(WAIT_S).reject("bad")
+        relays.eventually(lambda: relays.readable(1, f"{TRUCK}/dead-letters"), WAIT_S)
+
+        relays.run(1, "topic", "delete", TRUCK, "--yes", **ERASING)
+        client.publish(TRUCK, "same id", key="a", id="1")
+        client.publish(TRUCK, "same key", key="b")
+
+        for text in "same id", "same key":
+            (job := jobs.receive(WAIT_S)).ack()
+            assert job.text == text
 
 
 @pytest.mark.parametrize("relays", [2], indirect=True)

@@ -60,6 +60,7 @@ from luxrelay.node.core.subscriptions.gaps import CATCH_UP_WAIT_S
 from luxrelay.node.net.addresses import peer_text
 from luxrelay.node.net.guarded import Faults
 from luxrelay.node.store import NamespaceHead, StoredMessage
+from luxrelay.node.store.cut_offs import CutOffs
 from luxrelay.node.store.queues import Releasable
 
 EXPIRY_CHECK_S: Final = 5.0
@@ -117,6 +118,7 @@ class GroupRunner:
     """One group at run time; all methods but `status` and `released` are called on the loop."""
 
     _last_use: Callable[[], Awaitable[None]] | None = None
+    _cut_offs_seen = CutOffs()
 
     def __init__(
         self,
@@ -355,6 +357,7 @@ class GroupRunner:
         state, now = self._state, trio.current_time()
         if self._erasures_seen != self._parts.store.eraser.changes:
             self._close_erased(now)
+        self._free_deleted_keys()
         # Two relays that both deliver would repeat each other's work.
         hands_over = now < self._handover_until and self._peers.members(self.record.key)
         waits = bool(self._members) and (hands_over or not self._may_deliver())
@@ -395,8 +398,7 @@ class GroupRunner:
         """Free erased keys and remove error texts, durably; raises `GatewayError`, `OSError`."""
         store, lanes = self._parts.store, self._state.lanes
         parks = erased_parks(self.keys.parks, store.erasures, self._topic)
-        for letters in {each.letters for each in parks}:
-            self.keys.release(letters, [each.letter_id for each in parks], is_skipped=True)
+        self.keys.skip(parks)
         self.step()
         texts = ErrorEraser(store)
         lanes.changed.update(name for name, lane in lanes.items() if texts.clear_lane(name, lane))
@@ -404,6 +406,14 @@ class GroupRunner:
         has_texts = await in_thread(partial(has_error_texts, self.saver.path))
         if parks or has_texts:  # only a snapshot drops the file's earlier lines
             await self.saver.save(whole=True)
+
+    def _free_deleted_keys(self) -> None:
+        """Free the keys that were parked before their topic was deleted."""
+        if (cut_offs := self._parts.store.config.cut_offs) == self._cut_offs_seen:
+            return
+        self._cut_offs_seen = cut_offs
+        deleted_ms = cut_offs.of(self._topic).table_ms
+        self.keys.skip([each for each in self.keys.parks.parked() if each.job_ms <= deleted_ms])
 
     def _close_erased(self, now: float) -> None:
         """End the erased jobs in memory; those on disk are never read again."""

@@ -76,7 +76,9 @@ class TableRules:
 
 
 class TopicTables:
-    """Any thread may call it; what reads or writes rows blocks, and raises `StoreError`.
+    """Holds the tables of a store, and does the work that keeps them current.
+
+    Any thread may call it; what reads or writes rows blocks, and raises `StoreError`.
 
     Args:
         database: The store's.

@@ -178,6 +178,11 @@ class KeyDriver:
             self._changed()
         return is_news
 
+    def skip(self, parks: Collection[Park]) -> None:
+        """Release some parked keys without a retry."""
+        for letters in {each.letters for each in parks}:
+            self.release(letters, [each.letter_id for each in parks], is_skipped=True)
+
     def to_save(self, group: SavedGroup, *, whole: bool) -> SavedGroup:
         """Return a state with what is to be saved of the keys."""
         parks = self.parks

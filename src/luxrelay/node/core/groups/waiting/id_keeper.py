@@ -48,6 +48,7 @@ class IdKeeper:
         room: IdRoom,
     ) -> None:
         self._parts, self._state, self._table, self._room = parts, state, table, room
+        self._topic = topic_namespace(state.topic)
         self._window_ms = state.jobs.ids.window_ms
         self._share_bytes = room.share_of(self, 0)
         self._checks_left = 0
@@ -63,8 +64,7 @@ class IdKeeper:
     def hash_ids(self, records: Collection[IdAndKey], header: MsgHeader) -> list[bytes]:
         """Return `JobId.key` for some records of a message."""
         per_sender = self._state.dispatcher.settings.ids_per_sender
-        if self._topic_of(header) in self._parts.store.erasures.keyed_topics:
-            records = self._after_erasures(records, header)
+        records = self._after_removals(records)
         keys = id_keys(records, header, per_sender=per_sender)
         # Files of 0.9.0 have hashes of the id alone, which still have to stop their repeats. The
         # second window is for those that peers finish during a rolling upgrade.
@@ -74,16 +74,15 @@ class IdKeeper:
             return [old if old in finished else new for old, new in zip(alone, keys, strict=True)]
         return keys
 
-    def _topic_of(self, header: MsgHeader) -> bytes:
-        store = self._parts.store
-        return store.head(header.namespace_id).parent if store.erasures.keyed_topics else b""
-
-    def _after_erasures(self, records: Collection[IdAndKey], header: MsgHeader) -> list[IdAndKey]:
-        """Give the ids of an erased key new names, so that no erased job suppresses a later one."""
-        erasures, topic = self._parts.store.erasures, self._topic_of(header)
-        dated = ((*each, erasures.key_until_ms(topic, each[1])) for each in records)
+    def _after_removals(self, records: Collection[IdAndKey]) -> Collection[IdAndKey]:
+        """Rename the ids of a deleted topic or an erased key, so that they suppress no new job."""
+        store, topic = self._parts.store, self._topic
+        deleted_ms = store.config.cut_offs.of(topic).table_ms
+        if not (deleted_ms or topic in store.erasures.keyed_topics):
+            return records
+        dated = ((*x, max(deleted_ms, store.erasures.key_until_ms(topic, x[1]))) for x in records)
         # No sender's id has a zero character.
-        return [(name if ms < 0 else f"{name}\0{ms}", key) for name, key, ms in dated]
+        return [(f"{name}\0{ms}" if ms else name, key) for name, key, ms in dated]
 
     def _stored_without_keys_ms(self) -> int:
         with suppress(OSError):
@@ -161,7 +160,7 @@ class IdKeeper:
         while (first_ms := self._table().first_since(from_ms)) is not None and first_ms <= now_ms:
             from_ms = first_ms + self._window_ms
             yield first_ms, from_ms
-        for head in reading.heads_of(self._parts.store, topic_namespace(state.topic)):
+        for head in reading.heads_of(self._parts.store, self._topic):
             if state.lag([head]):
                 lane = state.lanes.get(head.namespace_id)
                 holes = lane.progress.unread if lane else ()
