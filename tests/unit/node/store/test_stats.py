@@ -36,6 +36,7 @@ def test_every_number_is_that_of_the_rows(
         PutOutcome.LOST_SLOT: 0,
         PutOutcome.EXPIRED: 1,
         PutOutcome.FULL: 0,
+        PutOutcome.TABLE_FULL: 0,
     }
     assert stats.removed == 1
     assert stats.evicted[Lack.ACCOUNT] == 62 - 1 - len(rows) > 0

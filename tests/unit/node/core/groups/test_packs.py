@@ -296,7 +296,7 @@ def test_an_ordered_member_gets_and_unpacks_the_packs_of_many_senders_about_once
             header, blob = each.message.header, each.message.blob
             message = Message(header=header, blob=blob, parent=A, received_at=0, expires_at=0)
             source = kept.source_for(message, [each.record], "/t", "")
-            assert source.rows[each.record][0] == b"%d" % each.record
+            assert source.message(each.record).payload == b"%d" % each.record
             blobs += blob is not None
             sources.append(source)
         world.report(member, ack=list(member.jobs))
