@@ -15,7 +15,7 @@ RELEASES = (
     "4631d4eb",
     "d3d46012",
 )
-"""The oldest first. The last lacks the folders logs, periods, seals and records."""
+"""The oldest first. The last lacks the folders logs, periods and seals."""
 
 
 def releases_since(first):

@@ -13,7 +13,8 @@ from luxrelay.errors import ClientRefusedError, PublishError
 
 from .recorded import stored_since
 
-pytestmark = stored_since("4631d4eb", until="4631d4eb")
+RELEASE_0_8 = "4631d4eb"
+pytestmark = stored_since(RELEASE_0_8)
 LOG, JOBS, CLUB, ADDED = "/logs/1/app", "/jobs/1/work", "/club/1/talk", "/added/1/later"
 
 
@@ -76,9 +77,9 @@ def test_a_group_goes_on_inside_a_pack_and_retries_the_letter_of_a_record(expect
 
 
 @pytest.mark.slow
-def test_a_stream_goes_on_from_an_offset_of_version_1(relay):
+def test_a_stream_goes_on_from_an_offset_with_a_version(stored, relay):
     offset = last_offset(Path("checkpoint"))
-    assert offset["version"] == 1
+    assert offset["version"] == (1 if stored.release == RELEASE_0_8 else 2)
     with Client(relay.gateway, key="sender.pem") as client:
         client.publish(LOG, "next")
 
@@ -115,12 +116,14 @@ def test_the_proofs_of_a_record_hold(expected, cli):
     assert again == Path("archived.proof").read_text()
 
 
-def test_the_export_of_a_period_has_the_rest_of_the_pack(expected, capsys):
-    """It has no orders, so it cannot show that the erasure was ordered."""
+def test_the_export_of_a_period_has_the_rest_of_the_pack(stored, expected, cli, capsys):
+    """An export of 0.8.0 has no orders, so it cannot show that the erasure was ordered."""
     question = "--topic", LOG, *expected["period"], "--stored-by", expected["peerId"]
+    erased_by = "--erased-by", cli("keys", "export-public", "erase.key").strip()
 
-    assert main(["verify", "period.proof", *question, "--json"]) == 6
+    status = main(["verify", "period.proof", *question, *erased_by, "--json"])
 
+    assert status == (6 if stored.release == RELEASE_0_8 else 0)
     verdict = json.loads(capsys.readouterr().out)
     assert (verdict["records"], verdict["erasedRecords"]) == (len(kept(expected)), 2)
     assert verdict["faults"] == []

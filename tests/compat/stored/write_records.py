@@ -146,7 +146,7 @@ def write_records(config):
         write_added_topic(at)
         write_erasure(at, ids)
         write_retirement(at["gateway"])
-        exported = command("prove", LOG, *period, "--gateway", at["gateway"], status=6)
+        exported = command("prove", LOG, *period, "--gateway", at["gateway"])
         Path("period.proof").write_text(exported)
     command("store", "export", "data", "--out", "export.jsonl")
     write_revocation(config, tokens["revoked"])
