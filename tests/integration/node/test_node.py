@@ -91,7 +91,9 @@ def test_receipts_are_told_although_the_rest_fails(
 
     told = capsys.readouterr()
     assert code == 1
-    assert told.err.count("\n") == 2  # how far the input has come, and the reason
+    *_, progress, reason = told.err.splitlines()  # a busy run also says why it does not pack
+    assert "300 of the 300 lines" in progress
+    assert "line 301" in reason
     with RelaySyncClient(sync) as relay:
         (head,) = relay.list_heads(topic_namespace(TOPIC))
     assert json.loads(told.out)["stored"] == head.messages == 300
