@@ -81,14 +81,15 @@ def test_a_deletion_frees_the_parked_keys_and_the_ids_of_a_group(relays):
 
 @pytest.mark.parametrize("relays", [2], indirect=True)
 def test_the_commands_on_the_topics_of_a_pattern(relays):
-    relays.run(1, "topic", "set", "/fleet/**", "--quota", "20MiB")
-    relays.run(1, "topic", "set", TRUCK, "--retention", "30d")
+    relays.run(1, "topic", "set", "/fleet/**", "--quota", "20MiB", "--when-full", "evict")
+    relays.run(1, "topic", "set", TRUCK, "--retention", "30d", "--when-full", "refuse")
     assert relays.setting(1, TRUCK, "quota_bytes") == (20 * 2**20, "pattern /fleet/**")
     assert relays.setting(1, f"{TRUCK}/dead-letters") == (30 * DAY_MS, f"jobs of {TRUCK}")
     assert "whole part" in relays.run(1, "topic", "create", "/fleet/truck-*", code=1)
 
     relays.publish(1, [TRUCK, f"{TRUCK}/dead-letters"])
     relays.run(1, "topic", "delete", TRUCK, "--yes", **ERASING)
+    assert relays.setting(1, f"{TRUCK}/dead-letters", "when_full")[0] == "refuse"
     relays.run(1, "topic", "set", TRUCK, "--quota", "30MiB")
     assert relays.setting(1, TRUCK) == (7 * DAY_MS, "default")
     assert relays.setting(1, f"{TRUCK}/dead-letters")[0] == 30 * DAY_MS
@@ -123,6 +124,7 @@ def test_repeating_token_new_confirms_only_the_same_valid_token(relays, eventual
 @pytest.mark.parametrize("relays", [2], indirect=True)
 @pytest.mark.long
 def test_a_withdrawn_change_deletes_nothing_also_at_a_new_disk(relays):
+    assert relays.setting(1, f"{TRUCK}/dead-letters", "when_full")[0] == "refuse"
     relays.run(1, "topic", "set", TRUCK, "--quota", "30MiB")
     relays.publish(1, [ROOM, TRUCK, VAN], replicas=2)
     relays.stop(2)

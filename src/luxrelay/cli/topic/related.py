@@ -41,15 +41,18 @@ def new_letters(session: ClusterSession, topic: Described) -> list[Change]:
 
 
 def kept_letters(session: ClusterSession, topic: Described) -> list[Change]:
-    """Give stored dead letters the retention that they have from a topic which is to be deleted."""
+    """Give stored dead letters the settings that they have from a topic which is to be deleted."""
     letters = _letters_of(session, topic)
     if letters is None or not letters.get("newestMs"):
         return []
-    retention = letters["settings"]["ttl_ms"]
-    if not retention["source"].startswith("jobs of"):
-        return []
-    values = {CARRIED: True, "ttl_ms": retention["value"], SHORTENED: False}
-    return [session.change_of(letters, values)]
+    values = {
+        name: setting["value"]
+        for name, setting in letters["settings"].items()
+        if setting["source"].startswith("jobs of")
+    }
+    if "ttl_ms" in values:
+        values[SHORTENED] = False
+    return [session.change_of(letters, {CARRIED: True, **values})] if values else []
 
 
 def _only_under(session: ClusterSession, pattern: Described) -> list[Described]:

@@ -7,7 +7,8 @@ the rules already. Three things do not follow that order:
 - A rule whose `Inherits` is not ``ALL`` takes less from the wider ones.
 - The topics that share a quota are evicted from or refused together. So a rule that chooses
   otherwise than the pattern with the quota gets an account of its own, of the same size.
-- Dead letters stay at least as long as their jobs, or a parked key could never be retried.
+- Dead letters stay at least as long as their jobs, or a parked key could never be retried. So a
+  pattern that does not evict the jobs does not evict their letters either.
 
 Does no I/O.
 """
@@ -19,7 +20,7 @@ from typing import Any, Final, NamedTuple
 
 from luxrelay.bus import NamespaceId, topic_namespace
 from luxrelay.bus.model.groups import DEAD_LETTERS
-from luxrelay.bus.topics.patterns import TopicPattern
+from luxrelay.bus.topics.patterns import TopicPattern, looks_like_pattern
 from luxrelay.node.store.topic_rules import (
     Inherits,
     RuleKind,
@@ -68,6 +69,9 @@ def settings_of(
     jobs = name.removesuffix(DEAD_LETTERS)
     if jobs != name and jobs and (sources := rules.sources(topic_namespace(jobs), jobs)):
         of_jobs = _resolved(sources, defaults, None, rules.shared)
+        is_spared = found.evicts and not of_jobs.evicts
+        if is_spared and found.sources.get("when_full") in sources and not looks_like_pattern(name):
+            found = _refusing(found, jobs, of_jobs, sources)
         if of_jobs.ttl_ms > found.ttl_ms:
             rule = of_jobs.sources.get("ttl_ms", RuleSource(RuleKind.JOBS, defaults)).rule
             source = RuleSource(RuleKind.JOBS, rule._replace(text=jobs))
@@ -75,6 +79,23 @@ def settings_of(
                 ttl_ms=of_jobs.ttl_ms, sources={**found.sources, "ttl_ms": source}
             )
     return found
+
+
+def _refusing(
+    letters: TopicSettings, jobs: str, of_jobs: TopicSettings, rules_of_jobs: Sequence[RuleSource]
+) -> TopicSettings:
+    """Take dead letters out of an account that evicts, as their jobs have been."""
+    chooser = RuleSource(RuleKind.JOBS, TopicRule(jobs, when_full=WhenFull.REFUSE))
+    sources = {**letters.sources, "when_full": chooser}
+    letters = letters._replace(when_full=WhenFull.REFUSE, shared_account=None, sources=sources)
+    if of_jobs.shared_account is None or sources.get("quota_bytes") not in rules_of_jobs:
+        return letters
+    # Names are free, so jobs that share a quota must not get one for each topic of letters.
+    return letters._replace(
+        quota_bytes=of_jobs.quota_bytes,
+        shared_account=of_jobs.shared_account,
+        sources={**sources, "quota_bytes": of_jobs.sources["quota_bytes"]},
+    )
 
 
 @lru_cache(_CACHED)

@@ -151,6 +151,22 @@ def test_dead_letters_stay_at_least_as_long_as_their_jobs(operator, jobs):
     assert operator.in_store(letters)[0] == 40 * DAY
 
 
+@pytest.mark.parametrize("values", [{"queue_groups": ["a"]}, {"when_full": "refuse"}])
+def test_a_pattern_does_not_evict_the_dead_letters_of_jobs_that_it_spares(operator, values):
+    letters = "/logs/jobs/dead-letters"
+    assert operator.in_store(letters) == operator.in_store("/logs/web")
+    operator.set("/logs/jobs", **values)
+    assert operator.in_store(letters) == (HOUR, MIB, False, topic_namespace(letters))
+    assert "evicts" in operator.loses(letters, "/logs/jobs", **dict.fromkeys(values))
+    operator.set(letters, when_full="evict")
+    assert operator.in_store(letters) == operator.in_store("/logs/web")
+
+
+def test_the_dead_letters_of_a_pattern_that_refuses_share_its_quota(operator):
+    operator.set("/logs/jobs/*", when_full="refuse", quota_bytes=2 * MIB)
+    assert operator.in_store("/logs/jobs/1/dead-letters") == operator.in_store("/logs/jobs/2")
+
+
 def test_a_deleted_topic_of_a_pattern_keeps_only_its_policy(operator):
     operator.delete("/logs/signed")
     (entry,) = (x for x in operator.topics().config.namespaces if x.content_topic == "/logs/signed")

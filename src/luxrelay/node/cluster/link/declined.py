@@ -109,7 +109,8 @@ _GIVE_POLICY: Final = (
 
 _AGREE_ON_ERASURE: Final = (
     "ask that member whether it has erased them, and if so erase them here too, with `luxrelay "
-    "node erase --allow-unmatched --message ID`; until then they come from any peer that has them"
+    "erase --allow-unmatched --message ID`; until then they come from any peer that has them. In "
+    "a topic with a table, also ask for their record keys and erase those, or older values stay"
 )
 
 
