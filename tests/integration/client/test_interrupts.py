@@ -32,7 +32,7 @@ from .conftest import PATIENCE_S, now_ms, numbered
 
 pytestmark = pytest.mark.slow
 BLOCKS = ("with ", "async with ")
-LINES = 125
+LINES = 160
 """More than a receive runs through."""
 
 
