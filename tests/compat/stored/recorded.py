@@ -15,7 +15,7 @@ RELEASES = (
     "4631d4eb",
     "d3d46012",
 )
-"""The oldest first. The last lacks the folders logs, periods and seals."""
+"""The oldest first."""
 
 
 def releases_since(first):
@@ -23,7 +23,6 @@ def releases_since(first):
     return RELEASES[RELEASES.index(first) :]
 
 
-def stored_since(first, *, until=RELEASES[-1]):
+def stored_since(first):
     """Return the mark that runs a test on the fixtures of a release and the later ones."""
-    releases = RELEASES[RELEASES.index(first) : RELEASES.index(until) + 1]
-    return pytest.mark.parametrize("stored", releases, indirect=True)
+    return pytest.mark.parametrize("stored", releases_since(first), indirect=True)

@@ -11,7 +11,7 @@ from .recorded import stored_since
 
 pytestmark = [
     pytest.mark.slow,
-    stored_since("72fc6e31", until="4631d4eb"),
+    stored_since("72fc6e31"),
 ]
 LOG, JOBS, ROOM = "/logs/1/app", "/jobs/1/work", "/chat/1/room"
 

@@ -13,7 +13,7 @@ from .recorded import stored_since
 
 pytestmark = [
     pytest.mark.slow,
-    stored_since("e0d429f9", until="4631d4eb"),
+    stored_since("e0d429f9"),
 ]
 ROOM, ORDERS = "/chat/1/room", "/freight/north/orders"
 

@@ -14,7 +14,7 @@ from luxrelay.node.store import RelayStore
 
 from .recorded import stored_since
 
-pytestmark = stored_since("68c428c2", until="4631d4eb")
+pytestmark = stored_since("68c428c2")
 ROOM, JOBS = "/chat/1/room", "/jobs/1/work"
 
 
