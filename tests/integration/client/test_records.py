@@ -97,7 +97,11 @@ def refuse(*_):
 def test_a_kill_repeats_only_the_record_in_hand(relay, topic, tmp_path, monkeypatch, *, every, way):
     monkeypatch.setattr(position_log, "overwrites_in_place", lambda _: way != "written")
     if way == "appended":
-        monkeypatch.setattr(mmap, "mmap", refuse)
+        real = mmap.mmap
+        # Only a file system refuses, so anonymous memory can still be mapped.
+        monkeypatch.setattr(
+            mmap, "mmap", lambda fd, *x, **y: (real if fd < 0 else refuse)(fd, *x, **y)
+        )
     file, config = tmp_path / "position", SubscriberConfig(save_every=every)
     payloads = fill(relay, topic, 3, 2, 3)
     with Client(relay) as client, client.subscribe(topic, position=file, config=config) as reader:

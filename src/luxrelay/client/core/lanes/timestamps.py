@@ -9,6 +9,7 @@ message. One relay tells the second of them, but two relays would each acknowled
 relays of a cluster take turns with the milliseconds, and a lane signs with those of its relay.
 """
 
+import math
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -19,6 +20,8 @@ from luxrelay.client.core.ports import Limits
 
 _ADOPTED_TIME_S: Final = 30.0
 """Seconds after which a large correction is checked again."""
+_CHECKED_S: Final = 1.0
+"""Seconds for which a busy lane only watches for a step of its clock, which is cheaper."""
 _RELAYS_MAX: Final = 16
 """Further relays share their milliseconds, so that no message is dated far ahead."""
 
@@ -33,6 +36,8 @@ class Timestamps:
         self.offset_ms = 0
         """The relays' time minus the sender's; 0 while they agree."""
         self._adopted_at = 0.0
+        self._checked = -math.inf, 0.0
+        """When the offset was last found right, and the lead of the sender's clock then."""
         self._dated_ahead = False
         """The signer's last timestamp may be one that was dated ahead."""
 
@@ -42,6 +47,17 @@ class Timestamps:
 
     def is_check_due(self, relay_index: int) -> bool:
         """Return whether the offset may be wrong; relays accept 30 s, so no refusal would tell."""
+        now = self._core.runtime.monotonic()
+        lead_ms = self._clock_ms() - 1000 * now
+        checked_at, checked_lead_ms = self._checked
+        if now - checked_at < _CHECKED_S and abs(lead_ms - checked_lead_ms) <= STEP_MS:
+            return False
+        if self._is_doubtful(relay_index):
+            return True
+        self._checked = now, lead_ms
+        return False
+
+    def _is_doubtful(self, relay_index: int) -> bool:
         clocks = self._core.clocks
         if clocks.is_outdated(relay_index):
             return True
