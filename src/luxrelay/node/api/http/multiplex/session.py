@@ -121,9 +121,15 @@ class MultiplexSession:
     async def run(self, nursery: trio.Nursery, on_subscribed: Callable[[], None]) -> None:
         """Serve until the client leaves, breaks the WebSocket protocol or is evicted."""
         with self._relay.memory.reading() as memory:
-            await self._run(nursery, on_subscribed, memory)
+            self._begin(nursery, on_subscribed, memory)
+            try:
+                while True:
+                    await self._writer.wait_for_reader()
+                    await self._receive(await self._socket.receive())
+            finally:
+                await self._requests.finish()
 
-    async def _run(
+    def _begin(
         self, nursery: trio.Nursery, on_subscribed: Callable[[], None], memory: MemoryShare
     ) -> None:
         self._nursery, caller = nursery, self._caller
@@ -152,12 +158,6 @@ class MultiplexSession:
             features=["progress", "fitness", "pacing", "proof", "heads"],
             **self._terms(),
         )
-        try:
-            while True:
-                await self._writer.wait_for_reader()
-                await self._receive(await self._socket.receive())
-        finally:
-            await self._requests.finish()
 
     def _on_pong(self, payload: bytes) -> None:
         self._scheduler.on_pong(payload)
