@@ -40,6 +40,8 @@ class _Settler(Protocol):
 
     def progress(self, held: Held) -> None: ...
 
+    def holds(self, held: Held) -> bool: ...
+
     async def ack(self) -> None: ...
 
 
@@ -88,6 +90,10 @@ class Job(BoundMessage):
 
     def _release(self) -> None:
         self._member.release(self._held)
+
+    def _is_held(self) -> bool:
+        """Return False once it is settled, or the relay has taken it back."""
+        return self._member.holds(self._held)
 
 
 def _short(error: object) -> str:

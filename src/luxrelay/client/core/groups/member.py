@@ -324,9 +324,13 @@ class GroupMember(Activity):
             self._reports.returned.append(held.delivered.content_id)
             self._wake_from_thread()
 
+    def holds(self, held: Held) -> bool:
+        """Return whether a delivery is still this member's."""
+        return self._held.get(held.delivered.key) is held
+
     def progress(self, held: Held) -> None:
         """Have the timeout of a delivery started again."""
-        if self._held.get(held.delivered.key) is held:
+        if self.holds(held):
             self._reports.progress[held.delivered.content_id] = None
             self._wake_from_thread()
 
