@@ -21,10 +21,11 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from bench.client.packs import two_digits
-from bench.client.records import PROGRAM, Shape, hear, tell
+from bench.client.records import Shape
 from bench.network.consortium import command, network
 from bench.support.rounds import median_round
 from bench.support.systems import WAIT_S, parse_options
+from bench.support.trees import PROGRAM, hear, tell
 from luxrelay import Client
 from luxrelay.node.folder import read_runtime
 

@@ -13,9 +13,6 @@ Usage: ``python -m bench.client.records [SHAPE ...] [--rounds 3] [--scale 1]``
 
 import json
 import math
-import os
-import subprocess
-import sys
 import tempfile
 import time
 from collections import defaultdict
@@ -27,18 +24,12 @@ from typing import Any, NamedTuple
 
 from bench.support.last_release import RELEASE, ROOT, build_release_js, unpack_release
 from bench.support.rounds import median_round
-from bench.support.systems import WAIT_S, Figure, Ours, our_servers, parse_options, servers_cpu_s
-
-PROGRAM = Path(__file__).with_name("records_client.py")
-JS_PROGRAM = PROGRAM.with_suffix(".mjs")
-JS_ENTRY = "clients/js/dist/node.js"
-IDLE_S = 8.0
-STEP_S = 0.5
-SETTLE_STEPS = 10
+from bench.support.systems import Figure, our_servers, parse_options
+from bench.support.trees import JS_ENTRY, Tree, hear, tell
 
 
 class Shape(NamedTuple):
-    """What `PROGRAM` sends, and who then takes it."""
+    """What `records_client` sends, and who then takes it."""
 
     records: int
     """Of each sender."""
@@ -85,86 +76,27 @@ OTHER_AIM = 0.5
 KEYED_AIM = 1.5
 
 
-class Tree:
-    """A package's relays, and clients of the same package."""
-
-    def __init__(self, source: Path, relays: Ours, folder: Path) -> None:
-        self._relays = relays
-        self._folder = folder
-        self._js_entry = source.parent / JS_ENTRY
-        self._variables = os.environ | {"PYTHONPATH": str(source), "XDG_STATE_HOME": str(folder)}
-        time.sleep(IDLE_S)  # the work of the start
-        self._idle_cores = self._cores(IDLE_S)
-
-    def _cores(self, span_s: float) -> float:
-        before = servers_cpu_s(self._relays.pids)
-        time.sleep(span_s)
-        return (servers_cpu_s(self._relays.pids) - before) / span_s
-
-    def figures(self, name: str, topic: str, scale: float) -> Iterator[tuple[str, Figure]]:
-        """Yield the rows of a shape."""
-        shape = SHAPES[name]
-        job = shape._asdict() | {
-            "records": math.ceil(scale * shape.records),
-            "relays": self._relays.addresses,
-            "token": self._relays.token,
-            "topic": topic,
-        }
-        sent = self._run(job | {"role": "send"}, shape.senders)
-        if shape.taker != "work":
-            yield name, sent
-        if shape.taker:
-            yield f"{name}, {shape.taker}", self._run(job | {"role": shape.taker}, 1)
-
-    def _run(self, job: dict[str, Any], count: int) -> Figure:
-        with ExitStack() as stack:
-            clients = [stack.enter_context(self._client(job)) for _ in range(count)]
-            for client in clients:
-                tell(client, json.dumps(job))
-            for client in clients:
-                hear(client)
-            self._settle()
-            began = time.monotonic()
-            relays_s = -servers_cpu_s(self._relays.pids)
-            for client in clients:
-                tell(client, "go")
-            clients_s = sum(float(hear(client)) for client in clients)
-            took_s = time.monotonic() - began
-            self._settle()
-            relays_s += servers_cpu_s(self._relays.pids)
-            relays_s -= self._idle_cores * (time.monotonic() - began)
-            for client in clients:
-                client.communicate(timeout=WAIT_S)
-        records = count * job["records"]
-        return Figure(records / took_s, 1e6 * clients_s / records, 1e6 * relays_s / records)
-
-    def _client(self, job: dict[str, Any]) -> subprocess.Popen[str]:
-        in_typescript = ["node", str(JS_PROGRAM), str(self._js_entry)]
-        return subprocess.Popen(
-            in_typescript if job["is_typescript"] else [sys.executable, "-P", str(PROGRAM)],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            text=True,
-            cwd=self._folder,
-            env=self._variables,
-        )
-
-    def _settle(self) -> None:
-        """Wait until the relays are about idle."""
-        for _ in range(SETTLE_STEPS):
-            if self._cores(STEP_S) < self._idle_cores + 0.1:
-                return
+def figures(tree: Tree, name: str, topic: str, scale: float) -> Iterator[tuple[str, Figure]]:
+    """Yield the rows of a shape."""
+    shape = SHAPES[name]
+    job = shape._asdict() | {"records": math.ceil(scale * shape.records), "topic": topic}
+    sent = run(tree, job | {"role": "send"}, shape.senders)
+    if shape.taker != "work":
+        yield name, sent
+    if shape.taker:
+        yield f"{name}, {shape.taker}", run(tree, job | {"role": shape.taker}, 1)
 
 
-def tell(client: subprocess.Popen[str], line: str) -> None:
-    """Give a client a line."""
-    print(line, file=client.stdin, flush=True)
-
-
-def hear(client: subprocess.Popen[str]) -> str:
-    """Return the next line of a client."""
-    assert client.stdout is not None
-    return client.stdout.readline() or sys.exit("a client has failed")
+def run(tree: Tree, job: dict[str, Any], count: int) -> Figure:
+    """Return the figure of some clients that have the same job."""
+    with tree.clients(job, count) as clients, tree.relays_s() as relays_s:
+        began = time.monotonic()
+        for client in clients:
+            tell(client, "go")
+        clients_s = sum(float(hear(client)) for client in clients)
+        took_s = time.monotonic() - began
+    records = count * job["records"]
+    return Figure(records / took_s, 1e6 * clients_s / records, 1e6 * sum(relays_s) / records)
 
 
 def total_us(figure: Figure) -> float:
@@ -222,7 +154,7 @@ def main() -> None:
             order = -1 if number % 2 else 1
             for name in names:
                 topic = f"/records/{name}/{number}"
-                found = [dict(tree.figures(name, topic, options.scale)) for tree in trees[::order]]
+                found = [dict(figures(x, name, topic, options.scale)) for x in trees[::order]]
                 ours, theirs = found[::order]
                 for row, figure in ours.items():
                     rounds[row].append((figure, theirs[row]))

@@ -1,4 +1,4 @@
-"""One client of `records`. It runs on the last release too, so it uses only public names.
+"""One client of `trees.Tree`. It runs on the last release too, so it uses public names.
 
 It reads its job as a line of JSON, prints a line once it is connected, waits for a line, works, and
 prints its CPU time in seconds.
@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from itertools import count, cycle, islice
 from types import SimpleNamespace
 
-from luxrelay import AsyncClient, Client, Group
+from luxrelay import AsyncClient, Client, Group, TopicMessage
 
 DISTINCT_BYTES = 4_000_000
 """More than a compressor looks back."""
@@ -102,6 +102,15 @@ def send_all(
             client.send(topic, payload)
 
 
+def send_drawn_keys(job: SimpleNamespace) -> None:
+    """Send the records with ids, and with keys that are drawn at random."""
+    keys = random.Random(1).choices(range(job.keys), k=job.records)
+    with Client(job.relays, job.token) as client, measured():
+        for number, topic, payload in calls(job)[1]:
+            client.send(topic, payload, key=f"c{keys[number]}", id=f"order-{number}")
+        client.flush()
+
+
 def paced[Item](items: Iterator[Item], per_s: float) -> Iterator[Item]:
     """Yield items at a rate, with pauses of at least a millisecond."""
     began = time.monotonic()
@@ -166,6 +175,33 @@ def work(job: SimpleNamespace) -> None:
         client.work(topic, handle, group=group, stop=stop)
 
 
+def work_by_key(job: SimpleNamespace) -> None:
+    """Run jobs, and answer each line with their count until "stop"; then print their ids."""
+    keys, ids = [], []
+    stop = threading.Event()
+
+    def handle(each: TopicMessage) -> None:
+        keys.append(each.key)
+        ids.append(each.id)
+
+    def answer() -> None:
+        while sys.stdin.readline() == "count\n":
+            print(len(ids), flush=True)
+        stop.set()
+
+    with Client(job.relays, job.token) as client, measured():
+        threading.Thread(target=answer, daemon=True).start()
+        client.work(f"{job.topic}/0", handle, group=Group("workers", ordered="key"), stop=stop)
+    numbers = [(key, int(x.removeprefix("order-"))) for key, x in zip(keys, ids, strict=True)]
+    last: dict[str, int] = {}
+    for key, number in numbers:
+        if last.get(key, -1) > number:
+            sys.exit(f"the jobs of the key {key} ran out of order")
+        last[key] = number
+    print(json.dumps([number for _, number in numbers]), flush=True)
+
+
 if __name__ == "__main__":
     given = SimpleNamespace(**json.loads(sys.stdin.readline()))
-    {"send": send, "read": read, "work": work}[given.role](given)
+    roles = send, send_drawn_keys, read, work, work_by_key
+    {each.__name__: each for each in roles}[given.role](given)

@@ -249,7 +249,7 @@ def parse_options(description: str, shapes: Collection[str]) -> argparse.Namespa
         default=os.environ.get("LUXRELAY_BENCH_SCALE", "1"),
         help="factor on the number of messages",
     )
-    parser.add_argument("--alone", action="store_true", help="without JetStream")
+    parser.add_argument("--alone", action="store_true", help="without the other system")
     options = parser.parse_args()
     if unknown := sorted(set(options.shapes) - set(shapes)):
         parser.error(f"no shape {unknown[0]!r}; there are {', '.join(shapes)}")
