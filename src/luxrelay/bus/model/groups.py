@@ -19,7 +19,9 @@ REQUEST_LINE: Final = re.compile(rb"REQ1 ([0-9a-f]{32}) ([0-9]{1,16})\n")
 WINDOW_MAX: Final = 256
 """Most messages that one member works on."""
 WIDE_WINDOW_MAX: Final = 512
-"""The largest window, with the jobs fetched ahead. A group's default limit has room for two."""
+"""The largest window, with the jobs fetched ahead, unless the relay offers leases."""
+LEASE_WINDOW_MAX: Final = 2048
+"""The largest window if it does. A group's default limit has room for two."""
 REPORTED_MAX: Final = 4096
 """Most messages in each list of one `MemberReport`, and records in its ``ack_records``."""
 LEASE_S: Final = 10.0
@@ -90,6 +92,11 @@ class MemberReport:
     """From now on, this connection takes the records of a pack as jobs of their own."""
     ack_records: Mapping[ContentId, int] = field(default_factory=dict)
     """Like ``ack``: for each of some packs, a number whose bit ``i`` stands for record ``i``."""
+    release_records: Mapping[ContentId, int] = field(default_factory=dict)
+    """Records that are returned without an attempt or a delay, in the form of ``ack_records``."""
+    chained: int | None = None
+    """How many records of one delivery may wait behind another of their key; None for no change.
+    The member runs those of a key in order, and releases the rest when one does not succeed."""
 
 
 def id_of_job(content_id: ContentId, record: int | None) -> ContentId:

@@ -320,7 +320,7 @@ class GatewayConfig:
     )
     """Maximum members of one consumer group."""
     group_unacknowledged_max: int = setting(
-        1024, key="gateway.group_unacknowledged_max", unit="messages", low=1, high=65_536
+        4096, key="gateway.group_unacknowledged_max", unit="messages", low=1, high=65_536
     )
     """Maximum messages of one consumer group that members have or may get now; those that wait for
     a retry or a delay do not count. Each is kept in memory with a payload of up to 4 KiB; larger

@@ -18,6 +18,7 @@ from luxrelay.bus.model.groups import (
     ERROR_CHARS_MAX,
     GROUP_NAME,
     GROUP_NAME_RULE,
+    LEASE_WINDOW_MAX,
     MEMBER_NAME,
     REPORTED_MAX,
     WAIT_MS_MAX,
@@ -118,13 +119,15 @@ class ReportMessage(SocketMessage, MemberReport):
     ack: Sequence[ContentId] = json_field(_REPORTED, ())
     nak: Mapping[ContentId, int] = json_field(_DELAYS, {})
     release: Mapping[ContentId, int] = json_field(_DELAYS, {})
-    window: int | None = json_field(integer(0, WIDE_WINDOW_MAX).or_null(), None)
+    window: int | None = json_field(integer(0, LEASE_WINDOW_MAX).or_null(), None)
     progress: Sequence[ContentId] = json_field(_REPORTED, ())
     reject: Sequence[ContentId] = json_field(_REPORTED, ())
     errors: Mapping[ContentId, str] = json_field(_ERRORS, {})
     gaps: int | None = json_field(integer(0, NUMBER_MAX).or_null(), None)
     records: bool = json_field(BOOLEAN.or_null(False), False)
     ack_records: Mapping[ContentId, int] = json_field(_RECORD_SETS, {})
+    release_records: Mapping[ContentId, int] = json_field(_RECORD_SETS, {})
+    chained: int | None = json_field(integer(0, LEASE_WINDOW_MAX).or_null(), None)
     id: int | None = json_field(integer(0, NUMBER_MAX).or_null(), None)
     sync: bool = json_field(BOOLEAN.or_null(False), False)
 
@@ -135,10 +138,27 @@ def apply_report(membership: Member | None, account: CpuAccount, value: dict[str
         raise GatewayError("a report needs a join before it", where="report")
     report = ReportMessage.decode(value, "report")
     named = report.ack, report.nak, report.release, report.progress, report.reject, report.errors
-    if (records := sum(map(int.bit_count, report.ack_records.values()))) > REPORTED_MAX:
-        raise GatewayError(f"expected {REPORTED_MAX} records at most", where="report.ackRecords")
+    records = _count_records(report.ack_records, "report.ackRecords")
+    records += _count_records(report.release_records, "report.releaseRecords")
+    if not membership.has_leases:
+        _refuse_leases(report)
     account.settle((sum(map(len, named)) + records) * Price.RANGE)
     membership.report(report, report.id, urgent=report.sync)
+
+
+def _count_records(sets: Mapping[ContentId, int], where: str) -> int:
+    if (records := sum(map(int.bit_count, sets.values()))) > REPORTED_MAX:
+        raise GatewayError(f"expected {REPORTED_MAX} records at most", where=where)
+    return records
+
+
+def _refuse_leases(report: MemberReport) -> None:
+    """Raise `GatewayError` if a report uses what ``joined`` has not offered."""
+    hint = "send that only if joined has leases"
+    if (report.window or 0) > WIDE_WINDOW_MAX:
+        raise GatewayError(f"expected 0 to {WIDE_WINDOW_MAX}", where="report.window", hint=hint)
+    if report.chained is not None or report.release_records:
+        raise GatewayError("expected neither chained nor releaseRecords", where="report", hint=hint)
 
 
 def blocked_json(blocked: Blocked) -> dict[str, Any]:
@@ -175,8 +195,9 @@ class WebSocketMemberSink:
         self._binary = binary
         self._parent = NamespaceId(b"")
         self.previous: Mapping[str, object] = {}
+        self.takes_leases = binary  # in JSON, the records of a lease do not arrive together
 
-    async def joined(self, group: GroupRecord) -> None:
+    async def joined(self, group: GroupRecord, *, leases: bool) -> None:
         """Send ``joined``."""
         self._on_joined()
         self._parent, settings = topic_namespace(group.topic), group.settings
@@ -192,6 +213,8 @@ class WebSocketMemberSink:
             "records": True,
             "runs": True,
         }
+        if leases:
+            value["leases"] = True
         changed = ((name, x) for name, x in self.previous.items() if x != getattr(settings, name))
         if previous := {_SETTINGS[name]: each for name, each in changed}:
             if "ordered" in previous:

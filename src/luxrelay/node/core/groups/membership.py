@@ -43,6 +43,9 @@ def rejoin_error(what: str) -> GatewayError:
 class Member(Protocol):
     """What a transport can do with a membership, whichever relay serves it."""
 
+    has_leases: bool
+    """Whether it may ask for chains and for a window above `WIDE_WINDOW_MAX`."""
+
     def report(
         self, report: MemberReport, report_id: int | None = None, *, urgent: bool = False
     ) -> None:
@@ -57,9 +60,11 @@ class MemberSink(Protocol):
 
     previous: Mapping[str, object]
     """The earlier value of each setting that the join names; empty for a new group."""
+    takes_leases: bool
+    """Whether the transport can carry what `Member.has_leases` allows."""
 
-    async def joined(self, group: GroupRecord) -> None:
-        """Confirm the join."""
+    async def joined(self, group: GroupRecord, *, leases: bool) -> None:
+        """Confirm the join, and say whether the member has leases."""
 
     async def send(self, output: Output, saved_id: int | None) -> None:
         """Send the output, and confirm that the reports up to ``saved_id`` are durable."""
@@ -90,6 +95,7 @@ class Membership:
         """The number of a save, and the id of the last report that it covers."""
         self._gaps: deque[Gap | Missed] = deque(maxlen=2 * GAPS_MAX)
         """Sent, perhaps into a connection that is already dead."""
+        self.has_leases = False
         self._gaps_sent = 0
         self._gaps_read: int | None = 0
         self.renew(caller)
@@ -124,7 +130,8 @@ class Membership:
         try:
             if self._is_new:  # it asks for no job until its join is confirmed
                 await runner.holders.announce()
-            await sink.joined(runner.record)
+            self.has_leases = sink.takes_leases
+            await sink.joined(runner.record, leases=self.has_leases)
             joined.started(self)
             while True:
                 await self._wake.wait()

@@ -47,6 +47,17 @@ def test_the_names_on_the_wire_stay():
     assert frames.encode(frames.RoutesFrame([(("/jobs", "workers"), route)])) == ROUTE
 
 
+def test_only_a_member_that_uses_leases_has_their_fields_on_the_wire():
+    plain = frames.ReportFrame(1, MemberReport(window=5), None, False)
+    assert (
+        json.loads(frames.encode(plain))[1]["report"]
+        .keys()
+        .isdisjoint({"chained", "release_records"})
+    )
+    report = MemberReport(ack=[], progress=[], reject=[], chained=0, release_records={b"a": 6})
+    assert frames.decode(frames.encode(sent := plain._replace(report=report))) == sent
+
+
 def test_a_limit_on_a_token_is_never_dropped():
     name, value = json.loads(joining())
     value["caller"]["topics"]["of_a_later_release"] = ["/jobs"]

@@ -67,6 +67,7 @@ class _RemoteMember:
         self.request, self.caller = join.request, caller
         self.member: Member | None = None
         self.previous: Mapping[str, object] = {}
+        self.takes_leases = pipe.has_leases
         self.scope = trio.CancelScope()
         self._credit = trio.Semaphore(OUTPUTS_MAX)
 
@@ -77,8 +78,8 @@ class _RemoteMember:
         if self._credit.value < OUTPUTS_MAX:
             self._credit.release()
 
-    async def joined(self, group: GroupRecord) -> None:
-        self._pipe.send(JoinedFrame(self._number, group))
+    async def joined(self, group: GroupRecord, *, leases: bool) -> None:
+        self._pipe.send(JoinedFrame(self._number, group, leases))
 
     async def send(self, output: Output, saved_id: int | None) -> None:
         if saved_id is not None or output != Output():

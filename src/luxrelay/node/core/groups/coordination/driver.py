@@ -103,7 +103,7 @@ class Coordination:
         self._election = Election(peers.host.peer_id, len(listed), now, epoch_ms)
         self._outbound = {
             peer: OutboundStream(
-                peers.host, peer, [frames.MEMBERS], self._talk, ended=partial(self._ended, peer)
+                peers.host, peer, frames.PROTOCOLS, self._talk, ended=partial(self._ended, peer)
             )
             for peer in listed
         }
@@ -124,7 +124,8 @@ class Coordination:
 
     async def run(self, faults: Faults) -> None:
         """Keep the streams and the time, until cancelled."""
-        self._host.handle(frames.MEMBERS, partial(self._serve, faults))
+        for protocol in frames.PROTOCOLS:
+            self._host.handle(protocol, partial(self._serve, faults))
         try:
             async with trio.open_nursery() as nursery:
                 streams = (each.keep for each in self._outbound.values())
@@ -133,7 +134,8 @@ class Coordination:
                 async for flush in self._flushes:
                     faults.start(nursery, "group", self._flush, flush)
         finally:
-            self._host.unhandle(frames.MEMBERS)
+            for protocol in frames.PROTOCOLS:
+                self._host.unhandle(protocol)
             self._inbound.close()
 
     # What a group asks.

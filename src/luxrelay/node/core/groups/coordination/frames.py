@@ -14,9 +14,9 @@ from luxrelay.bus.model.groups import (
     ACK_WAIT_MS_MIN,
     ATTEMPTS_MAX,
     GROUP_NAME,
+    LEASE_WINDOW_MAX,
     REPORTED_MAX,
     WAIT_MS_MAX,
-    WIDE_WINDOW_MAX,
     JoinRequest,
     MemberReport,
 )
@@ -29,7 +29,9 @@ from luxrelay.node.core.groups.coordination.records import converter
 from luxrelay.node.core.groups.jobs.dispatch import Output
 from luxrelay.node.core.groups.values import TIME_MS_MAX, GroupActivity, GroupKey, GroupRecord
 
-MEMBERS: Final = "/lux/relay/members/1.3.0"
+MEMBERS: Final = "/lux/relay/members/1.4.0"
+PROTOCOLS: Final = MEMBERS, "/lux/relay/members/1.3.0"
+"""The second is that of 0.9.0, over which no member has leases."""
 FRAME_BYTES_MAX: Final = 32 * 1024 * 1024
 OUTPUTS_MAX: Final = 2
 """`OutputFrame`s of one member that are not answered by a `TakenFrame`. A member that does not read
@@ -122,6 +124,7 @@ class JoinedFrame(NamedTuple):
 
     number: int
     group: GroupRecord
+    leases: bool = False
 
 
 class OutputFrame(NamedTuple):
@@ -201,9 +204,11 @@ def _is_within_limits(frame: MemberFrame) -> bool:
         report = frame.report
         delays = (*report.nak.values(), *report.release.values())
         return (
-            0 <= (report.window or 0) <= WIDE_WINDOW_MAX
+            0 <= (report.window or 0) <= LEASE_WINDOW_MAX
+            and 0 <= (report.chained or 0) <= LEASE_WINDOW_MAX
             and all(0 <= x <= WAIT_MS_MAX for x in delays)
             and _are_records(report.ack_records.values())
+            and _are_records(report.release_records.values())
         )
     if isinstance(frame, OutputFrame):
         return _are_records([each.run for each in frame.output.deliveries])

@@ -31,6 +31,7 @@ class FramePipe:
     def __init__(self, stream: RelayStream, silent_s: Callable[[], float]) -> None:
         self._stream, self._silent_s = stream, silent_s
         stream.credit_wait_s = STALLED_S
+        self.has_leases = stream.protocol == frames.MEMBERS
         self._unsent: list[bytes] = []
         self._due = trio.Event()
         self._heard_at = trio.current_time()

@@ -2,7 +2,7 @@
 
 A record is an object with all its fields, bytes are base64, and a collection is an array; a mapping
 is an array of pairs. An unknown member is an error, because it could be a limit on a token. So a
-new field must not be sent to a relay of the last release.
+field that the last release lacks is left out while it has no value.
 """
 
 from base64 import b64decode, b64encode
@@ -20,6 +20,8 @@ from luxrelay.node.core.access.topic_limit import TopicLimit
 
 _WITH_LOCAL_FIELDS: Final = (Caller, Missed, TopicLimit)
 """Their fields that do not count for equality refer to one relay's state."""
+_LEASE_FIELDS: Final = frozenset({"leases", "chained", "release_records", "chained_by"})
+"""A relay of 0.9.0 does not know these, and only a member that has leases gives them a value."""
 
 
 class Converter(NamedTuple):
@@ -94,9 +96,14 @@ def _record(kind: Any) -> Converter:
         raise TypeError(kind)
     members = {x: converter(hint) for x, hint in hints.items()}
     make: Callable[..., Any] = kind
+    optional = _LEASE_FIELDS & members.keys()
 
     def write(record: Any) -> dict[str, Any]:
-        return {name: each.write(getattr(record, name)) for name, each in members.items()}
+        value = {name: each.write(getattr(record, name)) for name, each in members.items()}
+        for name in optional:
+            if getattr(record, name) in (None, "", {}) or getattr(record, name) is False:
+                del value[name]
+        return value
 
     return Converter(
         write,

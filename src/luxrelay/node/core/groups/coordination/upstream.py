@@ -125,8 +125,9 @@ class Upstream:
             self.vouch(number, caller)
             try:
                 if isinstance(frame := await inbox.take(ANSWER_S), JoinedFrame):
-                    await sink.joined(frame.group)
-                    joined.started(member := _ForwardedMember(self, number))
+                    leases = frame.leases and sink.takes_leases
+                    await sink.joined(frame.group, leases=leases)
+                    joined.started(member := _ForwardedMember(self, number, has_leases=leases))
                     while isinstance(frame := await inbox.take(), OutputFrame):
                         await deliver(sink, member, frame.output, frame.saved_id)
                         self.pipe.send(TakenFrame(number))
@@ -164,8 +165,9 @@ class Upstream:
 class _ForwardedMember:
     """A `Member` whose group is at another relay."""
 
-    def __init__(self, upstream: Upstream, number: int) -> None:
+    def __init__(self, upstream: Upstream, number: int, *, has_leases: bool) -> None:
         self._upstream, self._number = upstream, number
+        self.has_leases = has_leases
         self._unsent_bytes, self._writes = 0, -1
 
     def report(
