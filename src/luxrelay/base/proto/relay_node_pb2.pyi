@@ -1296,6 +1296,7 @@ class GroupState(_message.Message):
     PARKS_FIELD_NUMBER: _builtins.int
     REPEATS_MS_FIELD_NUMBER: _builtins.int
     HOLDERS_FIELD_NUMBER: _builtins.int
+    RETRIES_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     name: _builtins.str
     generation: _builtins.int
@@ -1356,6 +1357,10 @@ class GroupState(_message.Message):
     def holders(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """since 0.10.0: the members that may have leases; "" for one without a name"""
 
+    @_builtins.property
+    def retries(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupRetry]:
+        """since 0.10.0: sent after the parks; the answer has the last one, once they are saved"""
+
     def __init__(
         self,
         *,
@@ -1389,14 +1394,91 @@ class GroupState(_message.Message):
         parks: _abc.Iterable[Global___GroupPark] | None = ...,
         repeats_ms: _builtins.int = ...,
         holders: _abc.Iterable[_builtins.str] | None = ...,
+        retries: _abc.Iterable[Global___GroupRetry] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack_wait_ms", b"ack_wait_ms", "attended_ms", b"attended_ms", "by_key", b"by_key", "configured_ms", b"configured_ms", "created_ms", b"created_ms", "dead_lettered", b"dead_lettered", "dead_letters", b"dead_letters", "deleted", b"deleted", "failures", b"failures", "generation", b"generation", "generation_relay", b"generation_relay", "holders", b"holders", "ids_per_sender", b"ids_per_sender", "lanes", b"lanes", "latest", b"latest", "losses", b"losses", "max_attempts", b"max_attempts", "members", b"members", "name", b"name", "old_member_changes", b"old_member_changes", "ordered", b"ordered", "owner", b"owner", "packs", b"packs", "parks", b"parks", "redelivered", b"redelivered", "repeats_ms", b"repeats_ms", "running", b"running", "told", b"told", "told_periods", b"told_periods", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack_wait_ms", b"ack_wait_ms", "attended_ms", b"attended_ms", "by_key", b"by_key", "configured_ms", b"configured_ms", "created_ms", b"created_ms", "dead_lettered", b"dead_lettered", "dead_letters", b"dead_letters", "deleted", b"deleted", "failures", b"failures", "generation", b"generation", "generation_relay", b"generation_relay", "holders", b"holders", "ids_per_sender", b"ids_per_sender", "lanes", b"lanes", "latest", b"latest", "losses", b"losses", "max_attempts", b"max_attempts", "members", b"members", "name", b"name", "old_member_changes", b"old_member_changes", "ordered", b"ordered", "owner", b"owner", "packs", b"packs", "parks", b"parks", "redelivered", b"redelivered", "repeats_ms", b"repeats_ms", "retries", b"retries", "running", b"running", "told", b"told", "told_periods", b"told_periods", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GroupState: _TypeAlias = GroupState  # noqa: Y015
+
+@_typing.final
+class GroupRetry(_message.Message):
+    """An order to run the job of a dead letter again. Of two for one letter, the one counts that is greater
+    in `asked_ms`, `has_ended`, `is_done`, `attempts` and `due_ms`, in this order.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LETTER_ID_FIELD_NUMBER: _builtins.int
+    LETTERS_FIELD_NUMBER: _builtins.int
+    LANE_FIELD_NUMBER: _builtins.int
+    FIRST_FIELD_NUMBER: _builtins.int
+    LAST_FIELD_NUMBER: _builtins.int
+    LETTER_MS_FIELD_NUMBER: _builtins.int
+    PLACE_FIELD_NUMBER: _builtins.int
+    RECORD_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    ASKED_MS_FIELD_NUMBER: _builtins.int
+    IS_AGAIN_FIELD_NUMBER: _builtins.int
+    ATTEMPTS_FIELD_NUMBER: _builtins.int
+    DUE_MS_FIELD_NUMBER: _builtins.int
+    HAS_ENDED_FIELD_NUMBER: _builtins.int
+    IS_DONE_FIELD_NUMBER: _builtins.int
+    letter_id: _builtins.bytes
+    """the content id of the letter's last message"""
+    letters: _builtins.bytes
+    """20 bytes: its topic"""
+    lane: _builtins.bytes
+    """20 bytes; with the next three, where its one or two messages are"""
+    first: _builtins.int
+    last: _builtins.int
+    letter_ms: _builtins.int
+    place: _builtins.bytes
+    """as in GroupPark"""
+    record: _builtins.int
+    """the job's index, if it is a record of a pack"""
+    key: _builtins.bytes
+    """as in GroupPark; empty for a job without a key"""
+    asked_ms: _builtins.int
+    is_again: _builtins.bool
+    """the letter had been retried or skipped before"""
+    attempts: _builtins.int
+    due_ms: _builtins.int
+    """when the next attempt may begin"""
+    has_ended: _builtins.bool
+    is_done: _builtins.bool
+    """the job has succeeded, or has a new letter"""
+    def __init__(
+        self,
+        *,
+        letter_id: _builtins.bytes = ...,
+        letters: _builtins.bytes = ...,
+        lane: _builtins.bytes = ...,
+        first: _builtins.int = ...,
+        last: _builtins.int = ...,
+        letter_ms: _builtins.int = ...,
+        place: _builtins.bytes = ...,
+        record: _builtins.int | None = ...,
+        key: _builtins.bytes = ...,
+        asked_ms: _builtins.int = ...,
+        is_again: _builtins.bool = ...,
+        attempts: _builtins.int = ...,
+        due_ms: _builtins.int = ...,
+        has_ended: _builtins.bool = ...,
+        is_done: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_record", b"_record", "record", b"record"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_record", b"_record", "asked_ms", b"asked_ms", "attempts", b"attempts", "due_ms", b"due_ms", "first", b"first", "has_ended", b"has_ended", "is_again", b"is_again", "is_done", b"is_done", "key", b"key", "lane", b"lane", "last", b"last", "letter_id", b"letter_id", "letter_ms", b"letter_ms", "letters", b"letters", "place", b"place", "record", b"record"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__record: _TypeAlias = _typing.Literal["record"]  # noqa: Y015
+    _WhichOneofArgType__record: _TypeAlias = _typing.Literal["_record", b"_record"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__record) -> _WhichOneofReturnType__record | None: ...
+
+Global___GroupRetry: _TypeAlias = GroupRetry  # noqa: Y015
 
 @_typing.final
 class GroupPark(_message.Message):

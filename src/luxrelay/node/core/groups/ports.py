@@ -10,6 +10,7 @@ from luxrelay.node.core.groups.values import (
     GroupKey,
     GroupRecord,
     JobFailure,
+    RetriedRange,
 )
 
 
@@ -26,6 +27,9 @@ class Peers(Protocol):
 
     def failed(self, record: GroupRecord, failures: Sequence[JobFailure]) -> None:
         """Learn of failed attempts."""
+
+    async def add_retried(self, runs: Sequence[RetriedRange]) -> None:
+        """Remember retried dead letters, and pass the new ones on; raises `GatewayError`."""
 
     async def flush_all(self) -> None:
         """Return once those that answer know what has changed; the caller sets the deadline."""

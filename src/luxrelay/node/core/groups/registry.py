@@ -480,7 +480,9 @@ class Groups:
             news, early = await runner.failures.merge(offer.failures)
             # Their relay may be lost before it has told every other.
             self._replication.failed(runner.record, news)
-            return GroupOffer(offer.record, wanted, failures=early)
+            if not all(each.has_ended for each in offer.retries):  # an operator may wait for this
+                await runner.saver.save()
+            return GroupOffer(offer.record, wanted, failures=early, retries=offer.retries[-1:])
 
     async def merge_deleted(self, answer: GroupOffer) -> None:
         """Take a peer's word on the finished messages that it has deleted."""

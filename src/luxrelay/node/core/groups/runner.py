@@ -29,6 +29,7 @@ from luxrelay.node.core.groups.leases.finder import LeaseFinder
 from luxrelay.node.core.groups.leases.holders import LeaseHolders
 from luxrelay.node.core.groups.letters.dead_letters import DeadLetters
 from luxrelay.node.core.groups.letters.group_letters import GroupLetters
+from luxrelay.node.core.groups.letters.retry_driver import RetryDriver
 from luxrelay.node.core.groups.losses.expiry import Expiry
 from luxrelay.node.core.groups.losses.partner_losses import PartnerLosses
 from luxrelay.node.core.groups.overview import GroupOverview
@@ -98,6 +99,7 @@ def _machine(parts: RelayParts, saved: SavedGroup, peers: Peers, now: float) -> 
     )
     machine.returning.restore(saved.lanes, saved.running or {}, now)
     machine.awaited.hear(b"", saved.holders or (), 0, now)
+    machine.retries.merge(saved.retries)
     machine.told.add(saved.told or ())
     machine.losses.sizes.restore(saved.pack_sizes, saved.pack_sums)
     machine.reports.restore_losses(saved.reported, saved.unsent_losses)
@@ -194,6 +196,16 @@ class GroupRunner:
             step=self.step,
             warn=self.warnings.warn,
         )
+        self.retries = RetryDriver(
+            parts,
+            work,
+            self._state,
+            letters.retried,
+            record=lambda: self.record,
+            peers=peers,
+            save=self.saver.request,
+            warnings=self.warnings,
+        )
         self.overview = GroupOverview(
             parts,
             self.record.key,
@@ -273,7 +285,7 @@ class GroupRunner:
         try:
             with self.scope:
                 async with trio.open_nursery() as nursery:
-                    drivers = self._payloads.run, self.keys.run, self.saver.run
+                    drivers = self._payloads.run, self.keys.run, self.retries.run, self.saver.run
                     for job in self._use_store, self._keep_time, *drivers:
                         nursery.start_soon(faults.keep, "group", job)
         finally:
@@ -358,6 +370,7 @@ class GroupRunner:
         if self._erasures_seen != self._parts.store.eraser.changes:
             self._close_erased(now)
         self._free_deleted_keys()
+        self.retries.before_dispatch()
         # Two relays that both deliver would repeat each other's work.
         hands_over = now < self._handover_until and self._peers.members(self.record.key)
         waits = bool(self._members) and (hands_over or not self._may_deliver())
@@ -373,12 +386,13 @@ class GroupRunner:
         for member in state.dispatcher.take_woken():
             if (wake := self._members.get(member)) is not None:
                 wake()
+        self.retries.after_dispatch()
         self._tell_peers()
         self._payloads.wake()
         if state.lanes.changed or state.losses.unsaved:
             self.saver.request()
-        times = () if waits else (state.wake_at(), self._waiting.wake_at(), self._leases.wake_at())
-        for wake_at in times:
+        for timed in () if waits else (state, self._waiting, self._leases, self.retries):
+            wake_at = timed.wake_at()
             if wake_at is not None and wake_at < self._timer.deadline:
                 self._timer.deadline = wake_at
         if self._next_use() is not None:
@@ -534,6 +548,8 @@ class GroupRunner:
         # Letters take every other turn, or a flood of failures would keep all else unread.
         if has_letters and self._last_use != self._publish_letters:
             return self._publish_letters
+        if self.retries.is_due and self._last_use != self.retries.load:
+            return self.retries.load
         if self._expiry_at <= trio.current_time():
             return self._expire
         if self._state.dispatcher.expired and self._state.reports.withheld():
@@ -544,6 +560,8 @@ class GroupRunner:
             return self._read
         if has_letters:
             return self._publish_letters
+        if self.retries.is_due:
+            return self.retries.load
         # Last, since a member can always name more ids; each check for expiry does it too.
         is_due = self._state.returning.has_news and self._state.losses.lanes
         return self._finish_returned if is_due else None
@@ -786,6 +804,8 @@ class GroupRunner:
         self._attended(min(offer.attended_ms, self._parts.clock_ms()))
         self._note_old_members(offer.old_member_changes)
         self.keys.hear(offer.parks, offer.repeats_ms)
+        if self.retries.rows.merge(offer.retries):
+            self.step()
         if self._state.counts.hear(offer.totals):
             self.saver.request()
         if offer.told_periods and self.partner_losses.hear(offer.told_periods):
@@ -887,4 +907,4 @@ class GroupRunner:
         )
         state.losses.unsaved.clear()
         self._attended_saved_ms = self.attended_ms
-        return self.keys.to_save(self._saving, whole=whole)
+        return self.retries.to_save(self.keys.to_save(self._saving, whole=whole), whole=whole)

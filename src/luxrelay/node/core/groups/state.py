@@ -14,7 +14,7 @@ Does no I/O.
 """
 
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import replace
 from typing import Final
 
@@ -38,6 +38,8 @@ from luxrelay.node.core.groups.lanes.lane_table import GroupLaneTable
 from luxrelay.node.core.groups.lanes.schedule import ReadSchedule
 from luxrelay.node.core.groups.leases.awaited import AwaitedMembers
 from luxrelay.node.core.groups.leases.lease import lease_s
+from luxrelay.node.core.groups.letters.retries import Retries
+from luxrelay.node.core.groups.letters.retry_jobs import RetryJobs
 from luxrelay.node.core.groups.losses.loss_reports import LossReports
 from luxrelay.node.core.groups.losses.told import ToldLosses
 from luxrelay.node.core.groups.peers.merging import PeerMerge
@@ -48,6 +50,7 @@ from luxrelay.node.core.groups.values import (
     GroupLimits,
     GroupSettings,
     Park,
+    Retry,
     SavedLane,
     Slot,
 )
@@ -98,6 +101,7 @@ class GroupMachine:
         self.rejoining = RejoiningLanes()
         self.returning = ReturningMembers()
         self.parks = ParkedKeys()
+        self.retries = Retries()
         self.repeats_ms = 0
         """A lost coordinator may have run the jobs that were sent up to this time."""
         self._load(lanes, epoch_ms)
@@ -118,6 +122,7 @@ class GroupMachine:
         self.jobs.mark_repeats(self.repeats_ms)
         jobs, schedule = self.jobs, self._schedule
         self.waiting = WaitingJobs(jobs)
+        self.retry_jobs = RetryJobs(self.dispatcher, self.retries)
         self.reports = LossReports(
             self.topic,
             jobs,
@@ -140,7 +145,8 @@ class GroupMachine:
     def join(self, member: MemberRecord, holding: Iterable[ContentId], now: float) -> None:
         """Add a member whose window is 0, with the messages that it still works on."""
         member.missed_reset = member.name in self._away_at_reset
-        jobs = ((x, self._offered(x, now)) for x in holding if x not in self.jobs.finished)
+        unfinished = (x for x in holding if x not in self.jobs.finished or x in self.retries)
+        jobs = ((x, self._offered(x, now)) for x in unfinished)
         self.dispatcher.join(member, jobs, now)
         bare = (x for x, lease in member.jobs.items() if isinstance(lease, BareLease))
         self.returning.reserve(member.name, bare, self._timeout(now))
@@ -150,6 +156,8 @@ class GroupMachine:
 
     def _offered(self, content_id: ContentId, now: float) -> GroupJob | None:
         """Return a job unless it is unknown or waits for an earlier one of its lane or key."""
+        if content_id in self.retries:
+            return self.retry_jobs.offered(content_id)
         if (job := self.jobs.get(content_id)) is None:
             return self.jobs.packs.job_of(content_id)
         if self.dispatcher.settings.ordered and self.lanes[job.order[1]].current is not job:
@@ -207,6 +215,8 @@ class GroupMachine:
 
     def _acknowledge(self, member: MemberRecord, ids: Iterable[ContentId], now: float) -> None:
         for content_id in ids:
+            if self.retry_jobs.acknowledge(member, content_id, now):
+                continue
             if content_id not in member.jobs:
                 if self.jobs.is_new(content_id):
                     self.returning.acknowledge(content_id, now)
@@ -246,7 +256,8 @@ class GroupMachine:
                 self.dispatcher.release(job, delay_ms / 1000, now)
 
     def _job_changed(self, job: GroupJob) -> None:
-        self.lanes.changed.add(job.message.namespace_id)
+        if not job.is_retry:
+            self.lanes.changed.add(job.message.namespace_id)
 
     def dispatch(self, now: float, expired_ms: int = 0, *, unnoted_ms: int | None = None) -> None:
         """Give out what the members have room for, except what expires up to ``expired_ms``.
@@ -265,6 +276,7 @@ class GroupMachine:
             unnoted = EVERYTHING if unnoted_ms is None else unnoted_ms.to_bytes(8)
             return min(unnoted, self.jobs.unread_from(waiting=True))
 
+        self.retry_jobs.offer(self._leased, now, self.jobs.epoch_ms)
         held_max = self._limits.unacknowledged_max
         self._goes_on_at = now
         for _ in range(ROUNDS_MAX):
@@ -280,15 +292,34 @@ class GroupMachine:
                 self._goes_on_at = None
                 return
 
+    def _leased(self, keys: Collection[bytes]) -> set[bytes]:
+        """Return those of some ids, lanes or keys of which a member has a job."""
+        self.jobs.packs.single_out(self.retry_jobs.by_id)
+        found = set[bytes]()
+        for lease in (x for member in self.dispatcher.holders() for x in member.jobs.values()):
+            found.add(lease.content_id)
+            if isinstance(lease, BareLease):
+                found.add(lease.key or b"")
+            elif isinstance(lease, GroupJob) and self.dispatcher.settings.ordered:
+                found.add(lease.message.namespace_id)
+            elif isinstance(lease, GroupJob) and self.jobs.key_order.records_with(lease, keys):
+                found.update(x for x in keys if self.jobs.key_order.records_with(lease, [x]))
+        return found
+
     def _hold_back(self) -> bool:
-        """Keep jobs from running beside the bare leases of their lanes or keys."""
-        dispatcher = self.dispatcher
-        if not (dispatcher.bare or dispatcher.behind_leases):
+        """Keep jobs from running beside the bare leases or the retries of their lanes or keys."""
+        dispatcher, retries = self.dispatcher, self.retry_jobs
+        if not (dispatcher.bare or dispatcher.behind_leases or retries.keys):
             return False
-        keys = {each.key for each in dispatcher.bare.values()}
+        bare_keys = {each.key for each in dispatcher.bare.values()}
+        keys = bare_keys | retries.keys
 
         def waiting_in(job: GroupJob) -> int:
             if job.content_id in dispatcher.bare:
+                return True
+            if job.is_retry:
+                return retries.key_of(retries.row_of(job)) in bare_keys
+            if job.content_id in retries.by_id:
                 return True
             if dispatcher.settings.ordered:
                 return job.message.namespace_id in keys
@@ -326,13 +357,32 @@ class GroupMachine:
             self.jobs.give_up_ids(job)
 
     def parks_key(self, job: GroupJob) -> bool:
-        """Return whether a job's dead letter will park a key."""
+        """Return whether a job's dead letter will park a further key."""
+        if job.is_retry:
+            retry = self.retry_jobs.row_of(job)
+            return self._key_to_park(job) is not None and not self.is_parked_for(retry)
         self._detach_refused(job)  # it has its key again if it was read again
         return self.jobs.key_order.key_of(job) is not None
 
+    def is_parked_for(self, retry: Retry) -> bool:
+        """Return whether the later jobs of a retry's key wait behind its letter."""
+        park = self.parks.of_letter(retry.letter_id.hex())
+        return self.dispatcher.settings.by_key and park is not None and not park.released_ms
+
+    def _key_to_park(self, job: GroupJob) -> tuple[bytes, bytes] | None:
+        """Return the key and the place of a job whose dead letter parks that key."""
+        if not job.is_retry:
+            return self.jobs.key_order.key_of(job)
+        retry = self.retry_jobs.row_of(job)
+        if job.error.startswith(REFUSED_JOB) or not self.dispatcher.settings.by_key:
+            return None
+        if self.is_parked_for(retry) and (park := self.parks.of_letter(retry.letter_id.hex())):
+            return park.key, park.place
+        return (retry.key, retry.place) if retry.key else None
+
     def park(self, job: GroupJob, letter_id: ContentId, now_ms: int) -> None:
         """Park the key of a job whose dead letter is stored; `dead_lettered` must follow."""
-        if job in self.dispatcher.dead and (found := self.jobs.key_order.key_of(job)):
+        if job in self.dispatcher.dead and (found := self._key_to_park(job)):
             letters = topic_namespace(self.dispatcher.settings.dead_letters)
             key, place = found
             self.parks.merge([Park(key, now_ms, letter_id, 0, letters, place)])
@@ -348,7 +398,12 @@ class GroupMachine:
         """Finish a job of ``dispatcher.dead`` if its dead letter is stored, or else retry later."""
         if job not in self.dispatcher.dead:  # it was acknowledged meanwhile
             return
-        if not fault:
+        if job.is_retry:
+            # Without a new letter the old one stands. To wait for room could take for ever, since
+            # the old letters are what fills it.
+            self.counts.dead_lettered += not fault
+            self.retry_jobs.end(job, now, is_done=not fault)
+        elif not fault:
             self.counts.dead_lettered += job.size
             self.jobs.finish(job.content_id, now)
         else:
@@ -408,6 +463,7 @@ class GroupMachine:
         self._ids.forget_finished()
         self.handled.clear()
         self.parks = self.parks.after_reset()
+        self.retries = Retries()
         self.repeats_ms = 0
         reported = self.losses.reported  # a restart takes the unconfirmed gaps from these
         self._load(GroupLaneTable(lanes, Forgotten(now_ms, now_ms), now), self.jobs.epoch_ms)

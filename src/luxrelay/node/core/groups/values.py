@@ -7,7 +7,9 @@ from itertools import batched
 from typing import Final, NamedTuple
 
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
+from luxrelay.bus.constants import HASH_BYTES, NAMESPACE_BYTES
 from luxrelay.bus.model.groups import Blocked, Ordered, id_of_job
+from luxrelay.bus.records.pack import INDEX_BYTES
 from luxrelay.bus.seq_ranges import SeqRanges, union
 from luxrelay.node.store import NamespaceHead, StoredMessage
 from luxrelay.node.store.ranges import ReleasedRange, spans
@@ -651,6 +653,53 @@ class RetriedRange(NamedTuple):
     last: int
     newest_ms: int
     """Later messages with these sequences are other letters, of a lane that has begun again."""
+
+
+class Retry(NamedTuple):
+    """An order to run the job of a dead letter again, and how far that has come."""
+
+    letter_id: ContentId
+    letters: NamespaceId
+    """The letter's topic."""
+    lane: NamespaceId
+    first: int
+    last: int
+    letter_ms: int
+    """The lane, the sequences and the timestamp of the letter's one or two messages."""
+    place: bytes
+    """The `message_order` of the job's message."""
+    record: int | None
+    """The job's index, if it is a record of a pack."""
+    key: bytes
+    """The hash of its record key; empty without one."""
+    asked_ms: int = 0
+    is_again: bool = False
+    """The letter had been retried or skipped before."""
+    attempts: int = 0
+    due_ms: int = 0
+    has_ended: bool = False
+    is_done: bool = False
+    """The job has succeeded or has a new letter, so this letter is no longer needed."""
+
+    @property
+    def letter(self) -> RetriedRange:
+        """The letter as it is recorded once the retry is done."""
+        return RetriedRange(self.letters, self.lane, self.first, self.last, self.letter_ms)
+
+    @property
+    def job_id(self) -> ContentId:
+        """The id by which members know the job."""
+        return id_of_job(ContentId(self.place[-HASH_BYTES:]), self.record)
+
+    @property
+    def job_lane(self) -> NamespaceId:
+        """The lane of the job's sender."""
+        return NamespaceId(self.place[8 : 8 + NAMESPACE_BYTES])
+
+    @property
+    def order(self) -> bytes:
+        """The job's `record_order`."""
+        return self.place + (self.record or 0).to_bytes(INDEX_BYTES)
 
 
 class StoredSlots(NamedTuple):

@@ -105,6 +105,8 @@ class GroupJob(Lease):
     """The records of a run, as in `PackOfJobs`. No member knows a run's ``content_id``."""
     may_repeat: bool = False
     """It may have run without a counted attempt; that of a pack holds for its records."""
+    is_retry: bool = False
+    """It comes from a dead letter, and is in no lane and no pack; see `letters/retry_jobs.py`."""
     seq: int = field(init=False)
 
     def __post_init__(self) -> None:
@@ -390,6 +392,9 @@ class Output:
         message = job.message
         if job.record is None or not (self.deliveries and self.deliveries[-1].message is message):
             self.size_bytes += len(message.blob or message.excerpt)
+        if job.is_retry and message.excerpt:
+            # Consecutive records of a pack go in one frame, and this excerpt proves no other.
+            self.size_bytes = max(self.size_bytes, OUTPUT_BYTES_MAX)
         may_repeat = job.may_repeat or (job.pack is not None and job.pack.job.may_repeat)
         attempt = max(job.attempts, may_repeat) + 1
         self.deliveries.append(Delivery(message, attempt, job.late, job.record, job.run))

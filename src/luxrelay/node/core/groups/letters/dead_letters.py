@@ -147,16 +147,17 @@ class _FailedPacks:
 
     def __init__(self, jobs: Sequence[GroupJob]) -> None:
         self._jobs = jobs
-        self._opened: dict[ContentId, Excerpt | list[Row] | None] = {}
+        self._opened: dict[tuple[ContentId, bytes], Excerpt | list[Row] | None] = {}
 
     def of_record(self, letter: DeadLetter, pack: StoredMessage, index: int) -> DeadLetter:
         """Return a letter with one record of a pack, and nothing of the others."""
         header, blob = pack.header, (pack.blob or b"")[: pack.header.blob_len]
         shown = header_with_id(header, record_id(header.content_id, index))
         letter = replace(letter, header=shown, index=index)
-        if header.content_id not in self._opened:
-            self._opened[header.content_id] = self._open(header, blob, pack.excerpt)
-        if isinstance(held := self._opened[header.content_id], Excerpt):
+        form = header.content_id, pack.excerpt  # each retry of a record has an excerpt of its own
+        if form not in self._opened:
+            self._opened[form] = self._open(header, blob, pack.excerpt)
+        if isinstance(held := self._opened[form], Excerpt):
             return replace(letter, excerpt=held.only([index]).encode())
         if held is None or (envelope := unwrap(blob)[0]) is None:
             return letter

@@ -3,15 +3,10 @@
 The record is a set of ranges that only grows, so relays merge theirs by a union. A range goes when
 its letters are past the horizon of their topic. It belongs to no group, since letters outlast a
 reset and a deletion.
-
-``luxrelay group retry`` names the failed groups, their cluster and the original in the message's
-envelope. It warns and leaves them out if the job has no room, or if the group's last workers gave
-no ``member`` name. Every group may then run the retry. The relay records which dead letters were
-retried; a kill repeats up to 512 retries and loses none. With a JWT, the command records them on
-its own machine.
 """
 
 import heapq
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterable, Sequence
 from itertools import takewhile
@@ -41,19 +36,30 @@ class RetriedLetters:
     def __init__(self, parts: RelayParts) -> None:
         self._parts = parts
         self.runs: frozenset[RetriedRange] = frozenset()
+        self._index: tuple[object, list[RetriedRange]] = self.runs, []
+        """The sorted form of a value of ``runs``."""
         self._saving = trio.Lock()
 
     async def add(self, runs: Iterable[RetriedRange]) -> frozenset[RetriedRange]:
         """Remember runs, durably, and return the new ones; raises `GatewayError` for the disk."""
         async with self._saving:
-            if not (given := frozenset(filter(self._matters, set(runs) - self.runs))):
+            given = frozenset(x for x in runs if self._matters(x) and not self.has(x))
+            if not given:
                 return given
             try:
                 self.runs = await in_thread(lambda: self._save(self.runs | given))
             except OSError as error:
                 what = f"the retried dead letters cannot be saved: {error.strerror}"
                 raise GatewayError(what, hint="check the relay's disk", code="store.io") from error
-            return given & self.runs
+            return frozenset(filter(self.has, given))
+
+    def has(self, letters: RetriedRange) -> bool:
+        """Return whether some letters are all recorded."""
+        if self._index[0] is not self.runs:
+            self._index = self.runs, _joined(self.runs)
+        ranges = self._index[1]
+        at = bisect_right(ranges, letters[:3], key=lambda each: each[:3])
+        return at > 0 and _covers(ranges[at - 1], letters)
 
     def of_lane(self, lane: NamespaceId) -> list[RetriedRange]:
         """Return a lane's ranges, by their first sequence."""
@@ -97,10 +103,35 @@ class RetriedLetters:
 
     def _save(self, runs: frozenset[RetriedRange]) -> frozenset[RetriedRange]:
         kept = heapq.nlargest(
-            RANGES_MAX, filter(self._matters, runs), key=lambda x: (x.newest_ms, x)
+            RANGES_MAX, _joined(filter(self._matters, runs)), key=lambda x: (x.newest_ms, x)
         )
         write_retried(self._parts.groups_folder, kept)
         return frozenset(kept)
+
+
+def _covers(wide: RetriedRange, narrow: RetriedRange) -> bool:
+    is_within = wide.first <= narrow.first and narrow.last <= wide.last
+    return wide.lane == narrow.lane and is_within and narrow.newest_ms <= wide.newest_ms
+
+
+def _joined(runs: Iterable[RetriedRange]) -> list[RetriedRange]:
+    """Return ranges in order, with neighbours as one, since retries end one by one."""
+    found: list[RetriedRange] = []
+    for each in sorted(runs):
+        last = found[-1] if found else None
+        if last is not None and _covers(last, each):
+            continue
+        # Earlier dates behind later ones are those of a lane that has begun again.
+        is_next = last is not None and last.lane == each.lane and each.first <= last.last + 1
+        if last is not None and is_next and _continues(last, each):
+            found[-1] = last._replace(last=each.last, newest_ms=each.newest_ms)
+        else:
+            found.append(each)
+    return found
+
+
+def _continues(earlier: RetriedRange, later: RetriedRange) -> bool:
+    return earlier.last <= later.last and earlier.newest_ms <= later.newest_ms
 
 
 def runs_of(

@@ -43,6 +43,7 @@ from luxrelay.node.core.groups.values import (
     Park,
     RecordIds,
     RetriedRange,
+    Retry,
     Totals,
 )
 from luxrelay.node.store.horizons import DeletedMark
@@ -61,7 +62,7 @@ CONTENTS_MAX: Final = 2048
 FAILURES_MAX: Final = 512
 """Failed jobs of one group in a frame."""
 PARKS_SENT_MAX: Final = 2048
-"""Parked keys in a frame."""
+"""Parked keys in a frame, or retries."""
 HOLDERS_MAX: Final = 4096
 """Names of members in a frame; a group with more sends only so many, and the number of all."""
 RETRIED_MAX: Final = 8192
@@ -116,6 +117,8 @@ class GroupOffer(NamedTuple):
     """See `GroupMachine.repeats_ms`."""
     holders: Sequence[str] = ()
     """The names of the members that may have leases; only in the last frames of a round."""
+    retries: Sequence[Retry] = ()
+    """In an answer, the last of them, which says that all are saved."""
 
 
 class Frame(NamedTuple):
@@ -182,6 +185,7 @@ def _from_group(offer: GroupOffer, now_ms: int) -> pb.GroupState:
         parks=(pb.GroupPark(**each._asdict()) for each in offer.parks),
         repeats_ms=offer.repeats_ms,
         holders=offer.holders,
+        retries=(pb.GroupRetry(**each._asdict()) for each in offer.retries),
         attended_ms=offer.attended_ms,
         old_member_changes=offer.old_member_changes,
         lanes=lanes,
@@ -284,7 +288,23 @@ def _to_group(state: pb.GroupState, now_ms: int) -> GroupOffer:
         parks=list(map(_to_park, state.parks)) or (),
         repeats_ms=state.repeats_ms,
         holders=list(state.holders) or (),
+        retries=list(map(_to_retry, state.retries)) or (),
     )
+
+
+def _to_retry(sent: pb.GroupRetry) -> Retry:
+    sizes = len(sent.letter_id), len(sent.letters), len(sent.lane), len(sent.place)
+    if not (
+        sizes == (HASH_BYTES, NAMESPACE_BYTES, NAMESPACE_BYTES, ORDER_BYTES)
+        and len(sent.key) in (0, KEY_HASH_BYTES)
+        and 0 < sent.first <= sent.last <= sent.first + 1
+        and sent.record < RECORDS_MAX
+        and sent.attempts < 2**31
+        and max(sent.last, sent.letter_ms, sent.asked_ms, sent.due_ms) <= _NUMBER_MAX
+    ):
+        raise _malformed()
+    retry = Retry._make(getattr(sent, name) for name in Retry._fields)
+    return retry if sent.HasField("record") else retry._replace(record=None)
 
 
 def _to_park(sent: pb.GroupPark) -> Park:

@@ -6,7 +6,8 @@ something, it sends the finished ranges; the peer answers with those that it lac
 content ids from the store. The attempts that have failed follow, the dead letters that were put
 back, and the losses that members have confirmed. A round's last frame says how many members each
 group has, who they are, and how many jobs they have. A group's parked keys go before every frame
-about it, or a peer could take over with a dead letter's job finished and its key free.
+about it, or a peer could take over with a dead letter's job finished and its key free. Its retries
+follow them, since the end of one that has failed frees a key that only its new letter parks.
 
 A peer finishes only contents that are named to it. What a relay has finished and deleted it cannot
 name, and may have dropped from its groups. It says so in its answer when a peer offers such a lane,
@@ -35,6 +36,7 @@ from luxrelay.gossip import PeerId
 from luxrelay.node.core.groups.jobs.returning import RETURN_WAIT_S
 from luxrelay.node.core.groups.keys.parks import ParkedKeys
 from luxrelay.node.core.groups.letters.retried import RetriedLetters
+from luxrelay.node.core.groups.letters.retries import Retries
 from luxrelay.node.core.groups.peers import exchange
 from luxrelay.node.core.groups.peers.absence import Absence
 from luxrelay.node.core.groups.peers.exchange import Frame, GroupOffer, LaneOffer
@@ -82,6 +84,7 @@ by a pause this many times as long."""
 _CALL_S: Final = 30.0
 _FLUSH_S: Final = 2.0
 _PULL_S: Final = 2.0
+_SPREAD_S: Final = 5.0
 _IDLE_S: Final = 60.0
 
 _Wanted = tuple[GroupKey, NamespaceId, SeqRanges]
@@ -131,6 +134,10 @@ class _ReplicationPeer:
     """The confirmed losses that it has got."""
     parks: dict[GroupKey, tuple[ParkedKeys, int]] = field(default_factory=dict)
     """The version of each group's parked keys that it has got."""
+    retries: dict[GroupKey, tuple[Retries, int]] = field(default_factory=dict)
+    """The same for the retries."""
+    saves_retries: dict[GroupKey, bool] = field(default_factory=dict)
+    """Whether it has confirmed the last that it has got; a relay of 0.9.0 ignores them."""
     changed: set[GroupKey] = field(default_factory=set)
     """The groups whose record or members have changed."""
     unsettled: set[tuple[GroupKey, NamespaceId]] = field(default_factory=set)
@@ -390,6 +397,7 @@ class Replication:
             link.failures.send_all()
             link.retried, link.told, link.told_periods = frozenset(), {}, {}
             link.parks = {}
+            link.retries = {}
             for key, runner in list(runners.items()):
                 lanes += [(key, name) for name in await runner.progress.lanes()]
         elif link.again_at <= trio.current_time():
@@ -548,7 +556,12 @@ class Replication:
 
     async def _call(self, link: _ReplicationPeer, stream: RelayStream, frame: Frame) -> Frame:
         for offer in frame.groups:
-            await self._send_parks(link, stream, offer.record.key)
+            key = offer.record.key
+            # Taken first: the parks must be at least as new as the retries that follow them.
+            retries = self._new_retries(link, key)
+            await self._send_parks(link, stream, key)
+            if retries is not None:
+                await self._send_retries(link, stream, *retries)
         return await self._exchange(link, stream, frame)
 
     async def _send_parks(self, link: _ReplicationPeer, stream: RelayStream, key: GroupKey) -> None:
@@ -562,6 +575,59 @@ class Replication:
         link.parks[key] = parks, parks.version  # a round that fails is followed by everything
         for some in batched(news, exchange.PARKS_SENT_MAX, strict=False):
             await self._exchange(link, stream, Frame([group._replace(parks=some)]))
+
+    def _new_retries(
+        self, link: _ReplicationPeer, key: GroupKey
+    ) -> tuple[GroupOffer, Retries, int] | None:
+        """Return an offer of the retries that a peer lacks, with their table and its version."""
+        if (runner := self._groups.runners.get(key)) is None or not runner.retries.rows.version:
+            link.retries.pop(key, None)
+            link.saves_retries.pop(key, None)
+            return None
+        rows = runner.retries.rows
+        sent, version = link.retries.get(key, (None, 0))
+        news = rows.since(version if sent is rows else 0)
+        return (runner.offer()._replace(retries=news), rows, rows.version) if news else None
+
+    async def _send_retries(
+        self,
+        link: _ReplicationPeer,
+        stream: RelayStream,
+        offer: GroupOffer,
+        rows: Retries,
+        version: int,
+    ) -> None:
+        are_saved = True
+        for some in batched(offer.retries, exchange.PARKS_SENT_MAX, strict=False):
+            answer = await self._exchange(link, stream, Frame([offer._replace(retries=some)]))
+            are_saved &= any(each.retries for each in answer.groups)
+        link.retries[offer.record.key] = rows, version
+        link.saves_retries[offer.record.key] = are_saved
+
+    async def spread_retries(self, key: GroupKey, rows: Retries) -> list[bool]:
+        """Send a group's retries now; return whether each peer that has answered has saved them."""
+        version, began = rows.version, trio.current_time()
+
+        def answers() -> list[bool]:
+            got = ((x, *x.retries.get(key, (None, 0))) for x in self._links.values())
+            return [x.saves_retries[key] for x, sent, at in got if sent is rows and at >= version]
+
+        for link in self._links.values():
+            if not link.saves_retries.get(key, True):  # it may have been upgraded, or have had room
+                link.retries.pop(key, None)
+            link.changed.add(key)
+            link.due.set()
+            link.hurry.set()
+        with trio.move_on_after(_SPREAD_S):
+            while self._links:
+                found = answers()
+                is_long = trio.current_time() > began + AGAIN_S
+                if len(found) == len(self._links) or (any(found) and is_long):
+                    break
+                if any(found) and len(found) >= len(self._connected()):
+                    break
+                await trio.sleep(ROUND_S / 20)
+        return answers()
 
     async def _exchange(self, link: _ReplicationPeer, stream: RelayStream, frame: Frame) -> Frame:
         with trio.fail_after(_CALL_S):
@@ -607,7 +673,7 @@ class Replication:
         for offer in frame.groups:
             believed, key = link.absence.believed(offer, trio.current_time()), offer.record.key
             answer = await self._groups.merge(believed)
-            if answer is not None and (answer.lanes or answer.failures):
+            if answer is not None and (answer.lanes or answer.failures or answer.retries):
                 answers.append(answer)
             if frame.last and answer is not None:
                 self._groups.runners[key].expect(link.peer, offer)

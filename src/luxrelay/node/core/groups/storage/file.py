@@ -40,6 +40,7 @@ from luxrelay.node.core.groups.values import (
     PackSum,
     Park,
     RetriedRange,
+    Retry,
     SavedLane,
     Slot,
     TableVersion,
@@ -93,6 +94,8 @@ class SavedGroup:
     pack_sums: Mapping[NamespaceId, Sequence[PackSum]] = field(default_factory=dict)
     """The same for ranges of further packs; in a line, only of the lanes where they changed."""
     parks: Sequence[Park] = ()
+    """In a line, only those that have changed."""
+    retries: Sequence[Retry] = ()
     """In a line, only those that have changed."""
     repeats_ms: int = 0
     is_delivering: bool = False
@@ -196,6 +199,7 @@ def read_group(path: Path) -> SavedGroup:
             pack_sizes=_pack_sizes(states),
             pack_sums=_pack_sums(states),
             parks=[_park(row) for each in states for row in each.get("parks", ())] or (),
+            retries=[_retry(row) for each in states for row in each.get("retries", ())] or (),
             repeats_ms=int(last.get("repeats_ms", 0)),
             is_delivering=bool(last.get("is_delivering")),
             holders=_holders(states),
@@ -216,6 +220,10 @@ def _park(row: Sequence[Any]) -> Park:
         from_hex(place),
         bool(is_skipped),
     )
+
+
+def _retry(row: Sequence[Any]) -> Retry:
+    return Retry._make(from_hex(each) if isinstance(each, str) else each for each in row)
 
 
 def _told(states: Sequence[dict[str, Any]]) -> list[LostJobs] | None:
@@ -340,6 +348,7 @@ def _progress(saved: SavedGroup) -> dict[str, Any]:
         "pack_sizes": {name.hex(): [*sizes.items()] for name, sizes in saved.pack_sizes.items()},
         "pack_sums": {name.hex(): sums for name, sums in saved.pack_sums.items()},
         "parks": [[x.hex() if isinstance(x, bytes) else x for x in each] for each in saved.parks],
+        "retries": [[x.hex() if isinstance(x, bytes) else x for x in y] for y in saved.retries],
         "repeats_ms": saved.repeats_ms,
         "is_delivering": saved.is_delivering,
     }
