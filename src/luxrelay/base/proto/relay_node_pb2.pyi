@@ -1288,7 +1288,6 @@ class GroupState(_message.Message):
     RUNNING_FIELD_NUMBER: _builtins.int
     ATTENDED_MS_FIELD_NUMBER: _builtins.int
     LOSSES_FIELD_NUMBER: _builtins.int
-    OLD_MEMBER_CHANGES_FIELD_NUMBER: _builtins.int
     PACKS_FIELD_NUMBER: _builtins.int
     TOLD_FIELD_NUMBER: _builtins.int
     TOLD_PERIODS_FIELD_NUMBER: _builtins.int
@@ -1321,8 +1320,6 @@ class GroupState(_message.Message):
     """jobs that its `members` have"""
     attended_ms: _builtins.int
     """when it last had a member, at whichever relay"""
-    old_member_changes: _builtins.int
-    """odd while members know no envelopes; the greater counts"""
     by_key: _builtins.bool
     """since 0.9.0, like the next two"""
     repeats_ms: _builtins.int
@@ -1386,7 +1383,6 @@ class GroupState(_message.Message):
         running: _builtins.int = ...,
         attended_ms: _builtins.int = ...,
         losses: _abc.Iterable[Global___GroupLoss] | None = ...,
-        old_member_changes: _builtins.int = ...,
         packs: _abc.Iterable[Global___GroupFailure] | None = ...,
         told: _abc.Iterable[Global___GroupLoss] | None = ...,
         told_periods: _abc.Iterable[Global___GroupLostPeriod] | None = ...,
@@ -1398,7 +1394,7 @@ class GroupState(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack_wait_ms", b"ack_wait_ms", "attended_ms", b"attended_ms", "by_key", b"by_key", "configured_ms", b"configured_ms", "created_ms", b"created_ms", "dead_lettered", b"dead_lettered", "dead_letters", b"dead_letters", "deleted", b"deleted", "failures", b"failures", "generation", b"generation", "generation_relay", b"generation_relay", "holders", b"holders", "ids_per_sender", b"ids_per_sender", "lanes", b"lanes", "latest", b"latest", "losses", b"losses", "max_attempts", b"max_attempts", "members", b"members", "name", b"name", "old_member_changes", b"old_member_changes", "ordered", b"ordered", "owner", b"owner", "packs", b"packs", "parks", b"parks", "redelivered", b"redelivered", "repeats_ms", b"repeats_ms", "retries", b"retries", "running", b"running", "told", b"told", "told_periods", b"told_periods", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack_wait_ms", b"ack_wait_ms", "attended_ms", b"attended_ms", "by_key", b"by_key", "configured_ms", b"configured_ms", "created_ms", b"created_ms", "dead_lettered", b"dead_lettered", "dead_letters", b"dead_letters", "deleted", b"deleted", "failures", b"failures", "generation", b"generation", "generation_relay", b"generation_relay", "holders", b"holders", "ids_per_sender", b"ids_per_sender", "lanes", b"lanes", "latest", b"latest", "losses", b"losses", "max_attempts", b"max_attempts", "members", b"members", "name", b"name", "ordered", b"ordered", "owner", b"owner", "packs", b"packs", "parks", b"parks", "redelivered", b"redelivered", "repeats_ms", b"repeats_ms", "retries", b"retries", "running", b"running", "told", b"told", "told_periods", b"told_periods", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -25,6 +25,8 @@ from luxrelay.bus.records.record import Record, records_of
 from luxrelay.errors import ClientRemoteError, HeaderError, ProofError
 
 _VERSION: Final = 1
+RETRIES_ASKED_MAX: Final = 256
+"""The most dead letters in one request for retries; a relay reads and verifies each."""
 REFUSED_JOB: Final = "refused by owners: "
 """Begins the error of a job whose sender the topic's owner does not admit."""
 

@@ -1,4 +1,4 @@
-"""The HTTP routes that list, reset and delete consumer groups, and record retried dead letters.
+"""The HTTP routes that list, reset and delete consumer groups, and retry or skip dead letters.
 
 A topic may be longer than a request's head allows, so the admin calls name it in a body.
 """
@@ -18,7 +18,7 @@ from luxrelay.node.api.http.exchange import (
 )
 from luxrelay.node.api.http.group_frames import blocked_json
 from luxrelay.node.api.http.parameters import Param, text_of
-from luxrelay.node.api.http.request_bodies import GroupName, GroupReset, NewRetries
+from luxrelay.node.api.http.request_bodies import GroupName, GroupReset, GroupRetry, NewRetries
 from luxrelay.node.api.http.routes import problem_answers, read
 from luxrelay.node.api.http.schemas import ref
 from luxrelay.node.core.access.auth import Scope
@@ -37,7 +37,7 @@ def group_json(status: GroupStatus, parks: GroupParks) -> dict[str, Any]:
         "members": status.members,
         "owner": status.owner.partition(":")[0],
         "createdAt": status.created_ms,
-        "envelopes": status.envelopes,
+        "envelopes": True,  # `group retry` of 0.9.0 reads it
         "lag": status.lag,
         "due": status.due,
         "delayed": status.delayed,
@@ -111,22 +111,37 @@ class GroupRoutes:
             read(
                 "/v1/retries",
                 self._retried,
-                "The dead letters that were put back or skipped, and those that park a key",
+                "The dead letters that were retried or skipped, are being retried, or park a key",
                 "Retries",
                 Param(name="topic", kind=text_of(1, 1024), sentence="Their topic.", required=True),
                 by_topic=True,
-                sentence="The former are the messages in these ranges that are dated up to "
+                sentence="The first are the messages in these ranges that are dated up to "
                 "newestMs. With lostSince, later jobs of the key may have expired.",
+            ),
+            Route(
+                method="POST",
+                path="/v1/groups/retry",
+                scope=Scope.PUBLISH,
+                by_topic=True,
+                summary="Have a group run the jobs of dead letters again",
+                sentence="Name the letters by their own content ids. The retries are safe if "
+                "relays is at least relaysNeeded, and obstacle is empty; otherwise repeat the "
+                "request. trust names former relays whose letters count. An end user's token is "
+                "refused.",
+                bodies={JSON_TYPE: ref("GroupRetry")},
+                answers={200: HttpAnswer("They are saved here.", {JSON_TYPE: ref("RetryReceipt")})}
+                | problem_answers(404, 409, 415),
+                handler=self._retry,
             ),
             Route(
                 method="POST",
                 path="/v1/retries",
                 scope=Scope.PUBLISH,
                 by_topic=True,
-                summary="Record that dead letters were put back or skipped",
-                sentence="Name their topic and their own content ids, after publishing their jobs "
-                "or with skipped. "
-                "This releases their keys. Peers follow. An end user's token is refused.",
+                summary="Record that dead letters are dealt with",
+                sentence="Name their topic and their own content ids, with skipped unless you have "
+                "published retries of them. This releases their keys, and cancels their retries. "
+                "Peers follow. An end user's token is refused.",
                 bodies={JSON_TYPE: ref("NewRetries")},
                 answers={204: HttpAnswer("It is saved.")} | problem_answers(415),
                 handler=self._note_retried,
@@ -197,7 +212,23 @@ class GroupRoutes:
             }
             for runner, park in parks
         ]
-        return as_json({"retried": runs, "parked": parked})
+        retrying = list(map(to_hex, self._relay.groups.retrying_in(request.values["topic"])))
+        return as_json({"retried": runs, "retrying": retrying, "parked": parked})
+
+    async def _retry(self, request: HttpRequest) -> Response:
+        body = GroupRetry.parse(request.body)
+        receipt = await self._relay.groups.retry(
+            request.caller, (body.topic, body.group), body.dead_letters, body.letter_ids, body.trust
+        )
+        refused = [{"letterId": to_hex(x), "reason": why} for x, why in receipt.refused.items()]
+        return as_json(
+            {
+                "refused": refused,
+                "relays": receipt.relays,
+                "relaysNeeded": receipt.relays_needed,
+                "obstacle": receipt.obstacle,
+            }
+        )
 
     async def _note_retried(self, request: HttpRequest) -> Response:
         body = NewRetries.parse(request.body)

@@ -14,7 +14,8 @@ from luxrelay.bus.changes.change import LINE_BYTES_MAX, REQUEST_CHANGES_MAX
 from luxrelay.bus.constants import HASH_BYTES, MAX_U64, NAMESPACE_BYTES
 from luxrelay.bus.erasure.orders import LISTING_LINE_BYTES_MAX, OrderScope
 from luxrelay.bus.model.blocks import STATES
-from luxrelay.bus.model.groups import REPORTED_MAX
+from luxrelay.bus.model.groups import GROUP_NAME, REPORTED_MAX
+from luxrelay.bus.records.dead_letter import RETRIES_ASKED_MAX
 from luxrelay.bus.records.envelope import KEY_BYTES_MAX
 from luxrelay.errors import GatewayError, HeaderError
 from luxrelay.node.api.http.exchange import parsed_json
@@ -46,6 +47,8 @@ from luxrelay.node.erasure.findings import EraseRequest
 
 _ABSENT: Final = object()
 _TARGETS_MAX: Final = 4096
+_TRUSTED_MAX: Final = 256
+_PEER_ID_CHARS_MAX: Final = 128
 
 
 class RequestBody(JsonObject):
@@ -226,6 +229,16 @@ class GroupReset(GroupName):
     to: object = json_field(unchecked(**GROUP_START.schema))
 
 
+class GroupRetry(RequestBody):
+    """The body of ``POST /v1/groups/retry``, which has a group run dead letters again."""
+
+    topic: str = json_field(TOPIC)
+    group: str = json_field(matching(GROUP_NAME, "the name of a group"))
+    dead_letters: str = json_field(TOPIC)
+    letter_ids: Sequence[ContentId] = json_field(array(hex_string(HASH_BYTES), RETRIES_ASKED_MAX))
+    trust: Sequence[str] = json_field(array(string(_PEER_ID_CHARS_MAX), _TRUSTED_MAX), ())
+
+
 class NewRetries(RequestBody):
     """The body of ``POST /v1/retries``, which marks dead letters as retried or skipped."""
 
@@ -282,6 +295,7 @@ BODY_SCHEMAS: Final = {
     "NewOrders": NewOrders.schema(),
     "NewChanges": NewChanges.schema(),
     "Publish": NewMessages.schema(),
+    "GroupRetry": GroupRetry.schema(),
     "NewRetries": NewRetries.schema(),
     "PublishItem": PublishEntry.schema(),
     **{

@@ -604,7 +604,19 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         }
     ),
     "Retries": _object(
-        {"retried": list_of(ref("RetriedLetters")), "parked": list_of(ref("ParkingLetter"))}
+        {
+            "retried": list_of(ref("RetriedLetters")),
+            "retrying": list_of(bytes_in_hex(32)),
+            "parked": list_of(ref("ParkingLetter")),
+        }
+    ),
+    "RetryReceipt": _object(
+        {
+            "refused": list_of(_object({"letterId": bytes_in_hex(32), "reason": _TEXT})),
+            "relays": _COUNT,
+            "relaysNeeded": _COUNT,
+            "obstacle": _TEXT,
+        }
     ),
     "ParkingLetter": _object(
         {

@@ -121,7 +121,8 @@ class GroupOverview:
             return self._peers.running(self._key)
         if shared:  # a coordinator that is no peer of this relay does not count them apart
             return max(0, shared.unacknowledged - self._state.unacknowledged)
-        return sum(job.places for job in self._state.jobs.with_records() if job.holder)
+        jobs = *self._state.jobs.with_records(), *self._state.retry_jobs.by_id.copy().values()
+        return sum(job.places for job in jobs if job.holder)
 
     def has_due_jobs(self, now: float) -> bool:
         """Return whether a job waits for a member; blocks."""
@@ -165,7 +166,9 @@ class GroupOverview:
         now, now_ms = self._clock.current_time(), self._parts.clock_ms()
         clients = self._role.clients(record.key) if self._role else members
         figures = self._waiting.census.count(heads, now, now_ms)
-        lag = figures.lag
+        retries = state.retries.pending()
+        lag = figures.lag + len(retries)
+        delayed = figures.delayed + sum(each.due_ms > now_ms for each in retries)
         running = min(lag, self._running(shared))
         parks = self._keys.parked()
         blocked = self.blocked()
@@ -176,7 +179,7 @@ class GroupOverview:
             created_ms=record.created_ms,
             members=clients,
             lag=lag,
-            delayed=min(figures.delayed, lag - running),
+            delayed=min(delayed, lag - running),
             running=running,
             unacknowledged=(shared or state).unacknowledged,
             redelivered=state.counts.redelivered,

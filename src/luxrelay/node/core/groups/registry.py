@@ -16,6 +16,7 @@ from luxrelay.bus import ContentId, NamespaceId, topic_namespace
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.bus.model.fitness import Service
 from luxrelay.bus.model.groups import DEAD_LETTERS, RESET_MS_MIN, JoinRequest
+from luxrelay.bus.proofs.storage_receipt import peer_text
 from luxrelay.errors import GatewayError, NodeError
 from luxrelay.node.core.access.auth import Caller, Scope, authorize
 from luxrelay.node.core.fitness.rules import REFILL
@@ -48,6 +49,7 @@ from luxrelay.node.core.groups.values import (
     GroupStatus,
     Park,
     RetriedRange,
+    RetryReceipt,
     is_visitor,
 )
 from luxrelay.node.core.groups.waiting.id_room import STORE_PART, VISITORS_PART, IdRoom
@@ -522,13 +524,70 @@ class Groups:
         runners = self.runners.values()
         return [(x, park) for x in runners for park in x.keys.parked() if park.letters == name]
 
+    def retrying_in(self, topic: str) -> list[ContentId]:
+        """Return the letters of a topic whose retries are under way, for such a caller."""
+        name = topic_namespace(topic)
+        retries = (x for runner in self.runners.values() for x in runner.retries.unrecorded())
+        return [each.letter_id for each in retries if each.letters == name]
+
+    async def retry(
+        self,
+        caller: Caller,
+        key: GroupKey,
+        letters: str,
+        ids: Sequence[ContentId],
+        trusted: Collection[str] = (),
+    ) -> RetryReceipt:
+        """Have a group run the jobs of some of its dead letters again.
+
+        Args:
+            caller: Whose token asks for it.
+            key: The group.
+            letters: The topic of the letters.
+            ids: Their content ids.
+            trusted: The ids of former relays, whose letters count too.
+
+        Raises:
+            GatewayError: the caller may not, there is no such group, or the disk refuses.
+
+        """
+        access.require_reader(self._with_topics(caller, [key[0]]), key[0])
+        access.require_retrier(partial(self._with_topics, caller), letters)
+        # Whoever names a signer can have any signed message of the topic run, in any group.
+        if trusted and access.owner_of(caller):
+            what = "only a token for all topics may name further relays"
+            raise GatewayError(what, where="trust", code="gateway.scope")
+        own = peer_text(self._parts.identity.public_field[1:])
+        runner = self._find(*key)
+        signers = {own, *self._parts.replicas.relays, *trusted}
+        refused = await runner.retries.ask(topic_namespace(letters), ids, signers)
+        rows = runner.retries.rows
+        runner.step()
+        await runner.saver.save()
+        needed = 2 if self._replication.connected()[1] else 1
+        if len(refused) == len(set(ids)):
+            return RetryReceipt(refused, needed, needed)
+        answers = await self._replication.spread_retries(key, rows)
+        if self.runners.get(key) is not runner or runner.retries.rows is not rows:
+            what = "the group was reset or deleted meanwhile"
+            raise GatewayError(what, where=key[1], hint="try again", code="gateway.conflict")
+        unable = [peer for peer, has_saved in answers.items() if not has_saved]
+        coordinator = self._coordination.coordinator(key) if self._coordination else ""
+        obstacle = ""
+        if unable and coordinator in {"", *unable}:
+            obstacle = f"the relay {coordinator or unable[0]} runs no retries until it is upgraded"
+        return RetryReceipt(refused, 1 + sum(answers.values()), needed, obstacle)
+
     async def note_retried(
         self, caller: Caller, topic: str, letters: Sequence[ContentId], *, is_skipped: bool = False
     ) -> None:
         """Remember some and release their keys, durably; raises `GatewayError` to refuse it."""
         access.require_retrier(partial(self._with_topics, caller), topic)
         for runner in list(self.runners.values()):
-            if runner.keys.release(topic_namespace(topic), letters, is_skipped=is_skipped):
+            has_cancelled = runner.retries.cancel(topic_namespace(topic), letters)
+            has_freed = runner.keys.release(topic_namespace(topic), letters, is_skipped=is_skipped)
+            if has_cancelled or has_freed:
+                runner.step()
                 await runner.saver.save()
         find = partial(runs_of, self._parts.store, topic_namespace(topic), letters)
         await self._replication.add_retried(await self._work.run(find))

@@ -12,7 +12,7 @@ import trio
 from luxrelay.bus import NamespaceId, topic_namespace
 from luxrelay.bus.answers import DisplacedLoss, Gap
 from luxrelay.bus.model.events import Missed
-from luxrelay.bus.model.groups import JoinRequest, MemberReport, knows_envelopes
+from luxrelay.bus.model.groups import JoinRequest, MemberReport
 from luxrelay.errors import GatewayError, StoreError
 from luxrelay.gossip import PeerId
 from luxrelay.node.core.feed import PENDING_MAX, CommitNotice, Overtaking
@@ -224,7 +224,6 @@ class GroupRunner:
         self.partner_losses = PartnerLosses(
             self._state.dispatcher, saved.losses_told, saved.told_periods
         )
-        self._old_member_changes = saved.old_member_changes
         self._work_due, self._timer = trio.Event(), trio.CancelScope()
         self._expiry_at = now + EXPIRY_CHECK_S
         self.failure = "", -math.inf
@@ -252,7 +251,6 @@ class GroupRunner:
             totals=self._state.counts.totals,
             running=sum(member.places for member in self._members),
             attended_ms=self.attended_ms,
-            old_member_changes=self._old_member_changes,
             repeats_ms=self._state.repeats_ms,
         )
 
@@ -273,8 +271,7 @@ class GroupRunner:
 
     def status(self) -> GroupStatus:
         """Return its numbers; blocks."""
-        status = self.overview.status(self.record, self.letters.evicted)
-        return replace(status, envelopes=self._old_member_changes % 2 == 0)
+        return self.overview.status(self.record, self.letters.evicted)
 
     def _may_deliver(self) -> bool:
         return self._role is None or self._role.may_deliver(self.record.key)
@@ -318,7 +315,6 @@ class GroupRunner:
         self._members[member], self.unattended_since_ms = wake, 0
         self._state.join(member, request.holding, now)
         self._tell_partners_losses()
-        self._note_old_members()
         self._peers.changed(self.record, (), ())
         self.step()
         return member
@@ -327,21 +323,11 @@ class GroupRunner:
         """Remove a member."""
         del self._members[member], self.letters.callers[member]
         self._attended(self._parts.clock_ms())
-        self._note_old_members()
         self._peers.changed(self.record, (), ())
         # Its jobs may fail in the timer's task, which no longer runs if it is the relay that stops.
         member.window = 0
         self._left.append(member)
         self._timer.cancel()
-
-    def _note_old_members(self, heard: int = 0) -> None:
-        """Remember whether the members know envelopes, for a retry while none is connected."""
-        changes = max(self._old_member_changes, heard)
-        if self._members:
-            changes += changes % 2 == all(knows_envelopes(x.name) for x in self._members)
-        if changes != self._old_member_changes:
-            self._old_member_changes = changes
-            self.saver.request()
 
     def expect(self, peer: bytes, offer: GroupOffer) -> None:
         """Learn of a peer's members; if it is lost, they will come here with their leases."""
@@ -544,12 +530,10 @@ class GroupRunner:
             return self._search_lanes
         if self._leases.is_due:
             return self._leases.find
-        has_letters = self._state.dispatcher.dead and self._may_deliver()
+        has_letters = self._may_publish_letters() or self.retries.is_due
         # Letters take every other turn, or a flood of failures would keep all else unread.
-        if has_letters and self._last_use != self._publish_letters:
-            return self._publish_letters
-        if self.retries.is_due and self._last_use != self.retries.load:
-            return self.retries.load
+        if has_letters and self._last_use != self._use_letters:
+            return self._use_letters
         if self._expiry_at <= trio.current_time():
             return self._expire
         if self._state.dispatcher.expired and self._state.reports.withheld():
@@ -559,15 +543,19 @@ class GroupRunner:
         if self._state.reader.wants_read:
             return self._read
         if has_letters:
-            return self._publish_letters
-        if self.retries.is_due:
-            return self.retries.load
+            return self._use_letters
         # Last, since a member can always name more ids; each check for expiry does it too.
         is_due = self._state.returning.has_news and self._state.losses.lanes
         return self._finish_returned if is_due else None
 
-    async def _publish_letters(self) -> None:
-        await self.letters.publish(self.record)
+    def _may_publish_letters(self) -> bool:
+        return bool(self._state.dispatcher.dead) and self._may_deliver()
+
+    async def _use_letters(self) -> None:
+        if self._may_publish_letters():
+            await self.letters.publish(self.record)
+        if self.retries.is_due:
+            await self.retries.load()
 
     async def _use_table(self) -> None:
         if (step := self._waiting.next_step()) is not None:
@@ -802,7 +790,6 @@ class GroupRunner:
     def hear(self, offer: GroupOffer) -> None:
         """Learn a peer's totals, when it last knew of a member, and what members have confirmed."""
         self._attended(min(offer.attended_ms, self._parts.clock_ms()))
-        self._note_old_members(offer.old_member_changes)
         self.keys.hear(offer.parks, offer.repeats_ms)
         if self.retries.rows.merge(offer.retries):
             self.step()
@@ -896,7 +883,6 @@ class GroupRunner:
             losses_told=self.partner_losses.told_to_save(),
             told_periods=self.partner_losses.confirmed_to_save(whole=whole),
             attended_ms=self.attended_ms,
-            old_member_changes=self._old_member_changes,
             reported=[*(state.losses.reported if whole else state.losses.unsaved)],
             unsent_losses=state.reports.unsent_losses(),
             told=state.told.to_save(whole=whole),

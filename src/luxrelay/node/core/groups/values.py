@@ -233,8 +233,6 @@ class GroupStatus:
     running: int = 0
     """The part that members have."""
     created_ms: int = 0
-    envelopes: bool = True
-    """Its members, or the last that it had, remove a message's envelope."""
     parked_keys: int = 0
     parked: Sequence[ParkedKey] = ()
     """The first few of them."""
@@ -700,6 +698,18 @@ class Retry(NamedTuple):
     def order(self) -> bytes:
         """The job's `record_order`."""
         return self.place + (self.record or 0).to_bytes(INDEX_BYTES)
+
+
+class RetryReceipt(NamedTuple):
+    """What has become of an operator's request for retries."""
+
+    refused: Mapping[ContentId, str]
+    """Why some letters were left out."""
+    relays: int
+    """How many relays have saved the others."""
+    relays_needed: int
+    obstacle: str = ""
+    """Why they may not run although they are saved."""
 
 
 class StoredSlots(NamedTuple):

@@ -133,7 +133,7 @@ def _is_deleted(parts: RelayParts, stored: list[StoredMessage], letters: Namespa
 def _message_of(
     parts: RelayParts, letter: DeadLetter, header: MsgHeader, content: bytes
 ) -> StoredMessage | None:
-    """Return the original, which does not expire; from the store if the letter proves too little."""
+    """Return the original, without an expiry; from the store if the letter proves too little."""
     if letter.payload is not None:
         blob = None if letter.excerpt else content
         return StoredMessage(header.encode(), blob, parts.clock_ms(), 0, excerpt=letter.excerpt)

@@ -105,9 +105,6 @@ class GroupOffer(NamedTuple):
     running: int = 0
     attended_ms: int = 0
     losses: Sequence[LostJobs] = ()
-    old_member_changes: int = 0
-    """How often it has begun or ceased to have members that know no envelopes: odd while it has
-    some. It only rises, so the greater of two is the later."""
     told: Sequence[LostJobs] = ()
     """Losses that a member has confirmed."""
     told_periods: Sequence[LostPeriod] = ()
@@ -187,7 +184,6 @@ def _from_group(offer: GroupOffer, now_ms: int) -> pb.GroupState:
         holders=offer.holders,
         retries=(pb.GroupRetry(**each._asdict()) for each in offer.retries),
         attended_ms=offer.attended_ms,
-        old_member_changes=offer.old_member_changes,
         lanes=lanes,
         failures=(_from_failure(x, now_ms) for x in offer.failures if x.unfinished is None),
         packs=(_from_failure(x, now_ms) for x in offer.failures if x.unfinished is not None),
@@ -246,7 +242,7 @@ def _to_group(state: pb.GroupState, now_ms: int) -> GroupOffer:
         and all(MEMBER_NAME.fullmatch(each) for each in state.holders if each)
         and state.max_attempts <= ATTEMPTS_MAX
         and len(state.failures) + len(state.packs) <= FAILURES_MAX
-        and max(state.old_member_changes, state.repeats_ms) <= _NUMBER_MAX
+        and state.repeats_ms <= _NUMBER_MAX
         and max(state.generation, state.created_ms, state.configured_ms, state.attended_ms)
         <= _NUMBER_MAX
         and max(totals := Totals(state.redelivered, state.dead_lettered)) <= _NUMBER_MAX
@@ -281,7 +277,6 @@ def _to_group(state: pb.GroupState, now_ms: int) -> GroupOffer:
         failures=failures or (),
         running=state.running,
         attended_ms=state.attended_ms,
-        old_member_changes=state.old_member_changes,
         losses=list(map(_to_loss, state.losses)) or (),
         told=list(map(_to_loss, state.told)) or (),
         told_periods=list(map(_to_period, state.told_periods)) or (),

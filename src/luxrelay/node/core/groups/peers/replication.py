@@ -604,13 +604,14 @@ class Replication:
         link.retries[offer.record.key] = rows, version
         link.saves_retries[offer.record.key] = are_saved
 
-    async def spread_retries(self, key: GroupKey, rows: Retries) -> list[bool]:
+    async def spread_retries(self, key: GroupKey, rows: Retries) -> dict[str, bool]:
         """Send a group's retries now; return whether each peer that has answered has saved them."""
         version, began = rows.version, trio.current_time()
 
-        def answers() -> list[bool]:
+        def answers() -> dict[str, bool]:
             got = ((x, *x.retries.get(key, (None, 0))) for x in self._links.values())
-            return [x.saves_retries[key] for x, sent, at in got if sent is rows and at >= version]
+            links = (x for x, sent, at in got if sent is rows and at >= version)
+            return {peer_text(x.peer): x.saves_retries[key] for x in links}
 
         for link in self._links.values():
             if not link.saves_retries.get(key, True):  # it may have been upgraded, or have had room
@@ -621,10 +622,10 @@ class Replication:
         with trio.move_on_after(_SPREAD_S):
             while self._links:
                 found = answers()
-                is_long = trio.current_time() > began + AGAIN_S
-                if len(found) == len(self._links) or (any(found) and is_long):
-                    break
-                if any(found) and len(found) >= len(self._connected()):
+                # One peer is enough, but another's answer may show that it would not run them.
+                is_over = trio.current_time() > began + AGAIN_S
+                has_all = len(found) >= len(self._connected())
+                if len(found) == len(self._links) or (any(found.values()) and (is_over or has_all)):
                     break
                 await trio.sleep(ROUND_S / 20)
         return answers()

@@ -73,8 +73,6 @@ class SavedGroup:
     forgotten: Forgotten = Forgotten()  # noqa: RUF009  immutable
     table: TableVersion | None = None
     """The state of the table of waiting jobs that goes with these lanes, if it has a table."""
-    old_member_changes: int = 0
-    """See `GroupOffer.old_member_changes`."""
     attended_ms: int = 0
     """When it last had a member at any relay; 0 if the file does not say."""
     losses_told: Mapping[str, int] = field(default_factory=dict)
@@ -190,7 +188,6 @@ def read_group(path: Path) -> SavedGroup:
             attended_ms=int(last.get("attended_ms", 0)),
             unsent_losses=int(last.get("unsent_losses", 0)),
             losses_told={str(k): int(v) for k, v in dict(last.get("losses_told", {})).items()},
-            old_member_changes=int(last.get("old_member_changes", 0)),
             reported=[_loss(_name(x), *y) for each in states for x, *y in each.get("reported", ())]
             or (),
             told=_told(states),
@@ -341,7 +338,6 @@ def _progress(saved: SavedGroup) -> dict[str, Any]:
         "attended_ms": saved.attended_ms,
         "losses_told": saved.losses_told,
         "told_periods": saved.told_periods,
-        "old_member_changes": saved.old_member_changes,
         "reported": [[lane.hex(), *rest] for lane, *rest in saved.reported],
         "unsent_losses": saved.unsent_losses,
         "counted_elsewhere": any(elsewhere) and elsewhere,
