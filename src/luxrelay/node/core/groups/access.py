@@ -91,7 +91,9 @@ def require_retrier(naming: Callable[[list[str]], Caller], letters: str) -> None
     jobs = letters.removesuffix(DEAD_LETTERS)
     authorize(caller := naming([jobs, letters]), Scope.READ, topics=[topic_namespace(letters)])
     if caller.token_digest or not caller.name:
-        raise GatewayError("only the operator's tokens may retry or skip dead letters", code="gateway.scope")
+        raise GatewayError(
+            "only the operator's tokens may retry or skip dead letters", code="gateway.scope"
+        )
     if _refusal(caller, letters):
         authorize(caller, Scope.PUBLISH, topics=[topic_namespace(jobs)])
 

@@ -24,6 +24,7 @@ from luxrelay.node.core.groups import access
 from luxrelay.node.core.groups.coordination.driver import Coordination
 from luxrelay.node.core.groups.letters.dead_letters import SHARED, DeadLetters
 from luxrelay.node.core.groups.letters.retried import RetriedLetters, runs_of
+from luxrelay.node.core.groups.letters.retries import receipt_of
 from luxrelay.node.core.groups.membership import Member, Membership, MemberSink, cannot_read
 from luxrelay.node.core.groups.peers.exchange import GroupOffer
 from luxrelay.node.core.groups.peers.replication import Replication
@@ -564,19 +565,14 @@ class Groups:
         rows = runner.retries.rows
         runner.step()
         await runner.saver.save()
-        needed = 2 if self._replication.connected()[1] else 1
         if len(refused) == len(set(ids)):
-            return RetryReceipt(refused, needed, needed)
+            return receipt_of(refused, {}, "")
         answers = await self._replication.spread_retries(key, rows)
         if self.runners.get(key) is not runner or runner.retries.rows is not rows:
             what = "the group was reset or deleted meanwhile"
             raise GatewayError(what, where=key[1], hint="try again", code="gateway.conflict")
-        unable = [peer for peer, has_saved in answers.items() if not has_saved]
         coordinator = self._coordination.coordinator(key) if self._coordination else ""
-        obstacle = ""
-        if unable and coordinator in {"", *unable}:
-            obstacle = f"the relay {coordinator or unable[0]} runs no retries until it is upgraded"
-        return RetryReceipt(refused, 1 + sum(answers.values()), needed, obstacle)
+        return receipt_of(refused, answers, coordinator)
 
     async def note_retried(
         self, caller: Caller, topic: str, letters: Sequence[ContentId], *, is_skipped: bool = False

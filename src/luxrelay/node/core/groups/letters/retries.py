@@ -5,17 +5,40 @@ merge theirs in any order. An ended row stays for a while, so that a peer does n
 """
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from enum import Enum, auto
 from itertools import takewhile
 from typing import Final
 
 from luxrelay.bus import ContentId
-from luxrelay.node.core.groups.values import Retry
+from luxrelay.node.core.groups.values import Retry, RetryReceipt
 
 PENDING_MAX: Final = 65_536
 """The most retries of a group that an operator may have waiting or running."""
 ENDED_MAX: Final = 16_384
 """The most ended retries that are remembered; for the others, their letters' record stands in."""
+
+
+class PeerCopy(Enum):
+    """What a peer has done with the retries that it was sent."""
+
+    SAVED = auto()
+    IGNORED = auto()
+    """It is of 0.9.0, or its group has been reset."""
+    NOT_CARRIED = auto()
+    """It does not carry the group's topic."""
+
+
+def receipt_of(
+    refused: Mapping[ContentId, str], answers: Mapping[str, PeerCopy | None], coordinator: str
+) -> RetryReceipt:
+    """Return what to tell an operator, given each peer's answer and the group's coordinator."""
+    copies = [each for each in answers.values() if each is not PeerCopy.NOT_CARRIED]
+    unable = [peer for peer, each in answers.items() if each is PeerCopy.IGNORED]
+    obstacle = ""
+    if unable and coordinator in {"", *unable}:  # without members, any relay may become that
+        obstacle = f"the relay {coordinator or unable[0]} runs no retries until it is upgraded"
+    return RetryReceipt(refused, 1 + copies.count(PeerCopy.SAVED), 2 if copies else 1, obstacle)
 
 
 class Retries:

@@ -36,7 +36,7 @@ from luxrelay.gossip import PeerId
 from luxrelay.node.core.groups.jobs.returning import RETURN_WAIT_S
 from luxrelay.node.core.groups.keys.parks import ParkedKeys
 from luxrelay.node.core.groups.letters.retried import RetriedLetters
-from luxrelay.node.core.groups.letters.retries import Retries
+from luxrelay.node.core.groups.letters.retries import PeerCopy, Retries
 from luxrelay.node.core.groups.peers import exchange
 from luxrelay.node.core.groups.peers.absence import Absence
 from luxrelay.node.core.groups.peers.exchange import Frame, GroupOffer, LaneOffer
@@ -136,8 +136,8 @@ class _ReplicationPeer:
     """The version of each group's parked keys that it has got."""
     retries: dict[GroupKey, tuple[Retries, int]] = field(default_factory=dict)
     """The same for the retries."""
-    saves_retries: dict[GroupKey, bool] = field(default_factory=dict)
-    """Whether it has confirmed the last that it has got; a relay of 0.9.0 ignores them."""
+    copies: dict[GroupKey, PeerCopy] = field(default_factory=dict)
+    """What it has done with the last of them."""
     changed: set[GroupKey] = field(default_factory=set)
     """The groups whose record or members have changed."""
     unsettled: set[tuple[GroupKey, NamespaceId]] = field(default_factory=set)
@@ -191,6 +191,7 @@ class Replication:
         }
         self._inbound = InboundStreams()
         self._tips = PeerTips(parts)
+        self._carries = parts.hosted.carries_name
         self._asks = parts.clock_ms()
         self._pulling = False
         self._now: Callable[[], float] = trio.current_time
@@ -582,7 +583,7 @@ class Replication:
         """Return an offer of the retries that a peer lacks, with their table and its version."""
         if (runner := self._groups.runners.get(key)) is None or not runner.retries.rows.version:
             link.retries.pop(key, None)
-            link.saves_retries.pop(key, None)
+            link.copies.pop(key, None)
             return None
         rows = runner.retries.rows
         sent, version = link.retries.get(key, (None, 0))
@@ -597,38 +598,39 @@ class Replication:
         rows: Retries,
         version: int,
     ) -> None:
-        are_saved = True
+        copy = PeerCopy.SAVED
         for some in batched(offer.retries, exchange.PARKS_SENT_MAX, strict=False):
             answer = await self._exchange(link, stream, Frame([offer._replace(retries=some)]))
-            are_saved &= any(each.retries for each in answer.groups)
+            if not answer.groups:
+                copy = PeerCopy.IGNORED
+            elif not answer.groups[0].retries:
+                copy = PeerCopy.NOT_CARRIED
         link.retries[offer.record.key] = rows, version
-        link.saves_retries[offer.record.key] = are_saved
+        link.copies[offer.record.key] = copy
 
-    async def spread_retries(self, key: GroupKey, rows: Retries) -> dict[str, bool]:
-        """Send a group's retries now; return whether each peer that has answered has saved them."""
+    async def spread_retries(self, key: GroupKey, rows: Retries) -> dict[str, PeerCopy | None]:
+        """Send a group's retries now; return each peer's answer, or None if it has given none."""
         version, began = rows.version, trio.current_time()
 
-        def answers() -> dict[str, bool]:
-            got = ((x, *x.retries.get(key, (None, 0))) for x in self._links.values())
-            links = (x for x, sent, at in got if sent is rows and at >= version)
-            return {peer_text(x.peer): x.saves_retries[key] for x in links}
+        def answer_of(link: _ReplicationPeer) -> PeerCopy | None:
+            sent, sent_version = link.retries.get(key, (None, 0))
+            return link.copies[key] if sent is rows and sent_version >= version else None
 
         for link in self._links.values():
-            if not link.saves_retries.get(key, True):  # it may have been upgraded, or have had room
+            if link.copies.get(key) is not PeerCopy.SAVED:  # it may have been upgraded since
                 link.retries.pop(key, None)
             link.changed.add(key)
             link.due.set()
             link.hurry.set()
         with trio.move_on_after(_SPREAD_S):
-            while self._links:
-                found = answers()
+            while not all(map(answer_of, self._links.values())):
                 # One peer is enough, but another's answer may show that it would not run them.
                 is_over = trio.current_time() > began + AGAIN_S
-                has_all = len(found) >= len(self._connected())
-                if len(found) == len(self._links) or (any(found.values()) and (is_over or has_all)):
+                is_saved = PeerCopy.SAVED in map(answer_of, self._links.values())
+                if is_saved and (is_over or all(map(answer_of, self._connected()))):
                     break
                 await trio.sleep(ROUND_S / 20)
-        return answers()
+        return {peer_text(x.peer): answer_of(x) for x in self._links.values()}
 
     async def _exchange(self, link: _ReplicationPeer, stream: RelayStream, frame: Frame) -> Frame:
         with trio.fail_after(_CALL_S):
@@ -660,6 +662,13 @@ class Replication:
                 with trio.fail_after(_CALL_S):
                     await self._write(stream, answer)
 
+    def _to_answer(self, offer: GroupOffer, answer: GroupOffer | None) -> list[GroupOffer]:
+        """Return an answer only if it says something."""
+        if answer is not None:
+            return [answer] if answer.lanes or answer.failures or answer.retries else []
+        is_foreign = offer.retries and not self._carries(offer.record.topic)
+        return [GroupOffer(offer.record)] if is_foreign else []
+
     async def _answer(self, link: _ReplicationPeer, frame: Frame) -> Frame:
         ran_until_ms = self._ran_until_ms(link) if link.members else 0
         link.heard_at, answers = trio.current_time(), []
@@ -674,8 +683,7 @@ class Replication:
         for offer in frame.groups:
             believed, key = link.absence.believed(offer, trio.current_time()), offer.record.key
             answer = await self._groups.merge(believed)
-            if answer is not None and (answer.lanes or answer.failures or answer.retries):
-                answers.append(answer)
+            answers += self._to_answer(offer, answer)
             if frame.last and answer is not None:
                 self._groups.runners[key].expect(link.peer, offer)
             if frame.last and answer is not None and offer.members:
