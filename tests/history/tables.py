@@ -6,7 +6,9 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from luxrelay.node.core.groups.storage.file import SUFFIX, read_group
+from group_files import read_group
+
+from luxrelay.node.core.groups.storage.file import SUFFIX
 
 from .events import Finding
 from .relays import Relay
@@ -23,9 +25,9 @@ _LANE = re.compile(rb"(?<![0-9a-f])[0-9a-f]{40}(?![0-9a-f])")
 def rows_at(relay: Relay, metrics: Mapping[str, float]) -> dict[str, int]:
     """Return the sizes of a relay's tables; a file that a fault has just removed is left out."""
     rows = {table: int(metrics[name]) for table, name in _METRICS.items() if name in metrics}
-    with suppress(OSError):
+    with suppress(OSError, ValueError):
         groups = map(read_group, (relay.data / "groups").glob(f"*{SUFFIX}"))
-        rows["groups' lanes"] = sum(len(each.lanes) for each in groups)
+        rows["groups' lanes"] = sum(len(each.lanes) for each in groups if each)
     return rows
 
 

@@ -29,7 +29,7 @@ from luxrelay.node.core.access.lane_file import LANES_FILE
 from luxrelay.node.core.access.revocations import REVOKED_FILE, files_of
 from luxrelay.node.core.access.revoked_tokens import REVOKED_TOKENS_FILE
 from luxrelay.node.core.access.tokens import TOKENS_FILE
-from luxrelay.node.core.groups.storage.file import DELETED_FILE, GROUPS_FOLDER, SUFFIX
+from luxrelay.node.core.groups.storage.folder import GROUPS_FOLDER, STATE_SUFFIXES
 from luxrelay.node.mesh.only_copies.saved import ONLY_COPIES_FILE
 from luxrelay.node.store.durability.folder import MARKER, holds_no_store
 
@@ -284,7 +284,7 @@ def _is_saved_state(folder: Path) -> bool:
     files.update(files_of(REVOKED_FILE), files_of(REVOKED_TOKENS_FILE))
     if folder.name in {*files, ONLY_COPIES_FILE}:
         return True
-    suffixes = {GROUPS_FOLDER: (SUFFIX, DELETED_FILE), CHAINS_FOLDER: tuple(SUFFIXES)}
+    suffixes = {GROUPS_FOLDER: STATE_SUFFIXES, CHAINS_FOLDER: tuple(SUFFIXES)}
     if folder.name not in suffixes or not fs.is_dir(folder):
         return False
     return any(each.name.endswith(suffixes[folder.name]) for each in folder.iterdir())

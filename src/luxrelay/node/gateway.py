@@ -26,7 +26,7 @@ from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.node.core.blocks.calls import BlockCalls
 from luxrelay.node.core.blocks.finalized_file import FINALIZED_FILE
 from luxrelay.node.core.feed import RECENT_MAX
-from luxrelay.node.core.groups.storage.file import GROUPS_FOLDER
+from luxrelay.node.core.groups.storage.folder import GROUPS_FOLDER
 from luxrelay.node.core.history.archive_fallback import OlderMessages
 from luxrelay.node.core.parts import BannedPeer, GroupPeers, PeerControl, RelayParts
 from luxrelay.node.core.relay import Relay

@@ -10,9 +10,9 @@ import sys
 from pathlib import Path
 
 import pytest
+from group_files import read_group
 
 from luxrelay.client import Client
-from luxrelay.node.core.groups.storage.file import read_group
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 ROOM = "/chat/1/room"
@@ -57,7 +57,7 @@ def test_a_relays_folder_is_whole(stored, cli):
 
     def contents(folder):
         data = folder / "data"
-        groups = map(read_group, sorted(data.glob("groups/*.group")))
+        groups = map(read_group, sorted(data.glob("groups/*.sqlite")))
         files = [data / "tokens.json", *sorted(data.glob("policies/*.json"))]
         found = cli("store", "export", data), [*groups], [each.read_text() for each in files]
         assert all(found)

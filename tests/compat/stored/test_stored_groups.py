@@ -1,11 +1,21 @@
-"""The groups of each release that had any go on, and their files shrink."""
+"""The groups of each release that had any are converted and go on, and their files shrink."""
 
+import shutil
+import sqlite3
+from contextlib import closing
+from itertools import count
 from pathlib import Path
 
 import pytest
+from group_files import read_group
 
+from luxrelay.bus.constants import MAX_U64
 from luxrelay.client import Client
-from luxrelay.node.core.groups.storage.file import GroupFile, read_group
+from luxrelay.errors import NodeError
+from luxrelay.node.core.groups.storage.database import GroupDatabase, OpenFiles
+from luxrelay.node.core.groups.storage.file import GroupFile
+from luxrelay.node.core.groups.storage.folder import load_folder
+from luxrelay.node.core.groups.storage.migration import read_log
 
 from .recorded import stored_since
 
@@ -20,7 +30,9 @@ def enter(stored, part, monkeypatch):
 
 
 def saved(name, topic=JOBS):
-    return read_group(GroupFile(Path("data/groups"), topic, name).path)
+    path = GroupFile.new(Path("data/groups"), (topic, name), OpenFiles()).path
+    log = path.with_suffix(".group")
+    return read_log(log)[0] if log.exists() else read_group(path)
 
 
 def work(relay, key, *groups):
@@ -80,3 +92,81 @@ def test_a_queue_drops_the_lanes_of_each_day(stored, eventually, monkeypatch):
         assert work(relay, "lasting.pem", "packers") == [[]]
 
     assert (saved("packers").counts.expired, saved("mine", NOTES).counts.expired) == (0, 1)
+
+
+def loaded(folder):
+    """Return the state, the waiting rows and the totals of the ids of each group in a folder."""
+    found = {}
+    for file, state in load_folder(folder, OpenFiles()).groups:
+        with closing(file.database):
+            slots = (
+                x for name in state.lanes for x in file.table.slots(name, [(1, MAX_U64)], 9999)
+            )
+            found[file.path.stem] = state, list(map(file.table.rows, slots)), file.ids.totals
+    return found
+
+
+@stored_since("e2253339")
+def test_every_file_is_converted_whole(stored):
+    for folder in stored.folder.glob("**/data/groups"):
+        logs = {each.stem: read_log(each) for each in folder.glob("*.group")}
+        groups = loaded(folder)
+
+        assert {each.suffix for each in folder.iterdir()} <= {".sqlite", ".json"}
+        assert groups.keys() == logs.keys()
+        for name, (state, rows, ids) in groups.items():
+            assert state == logs[name][0]
+            assert len(rows) == sum(lane.on_disk.rows for lane in state.lanes.values())
+            assert (ids.without_keys_ms > 0) == (ids.size_bytes > 0) == bool(logs[name][1])
+
+
+@stored_since("5c3ce7e3")
+def test_a_conversion_that_stops_at_any_step_loses_nothing(stored, monkeypatch):
+    folder = stored.folder / "jobs/data/groups"
+    whole = loaded(shutil.copytree(folder, Path("whole")))
+
+    def stopping(call, steps):
+        def step(*values, **named):
+            if not next(steps):
+                raise OSError(28, "No space left on device")
+            return call(*values, **named)
+
+        return step
+
+    for number in count():
+        copy, steps = shutil.copytree(folder, Path(str(number))), count(-number)
+        with monkeypatch.context() as patched:
+            patched.setattr(Path, "unlink", stopping(Path.unlink, steps))
+            patched.setattr(GroupDatabase, "save", stopping(GroupDatabase.save, steps))
+            try:
+                loaded(copy)
+                break
+            except NodeError as error:
+                said = error.what
+        assert "No space left" in said
+        assert loaded(copy) == whole
+    assert number > 6
+
+
+@pytest.mark.parametrize("stored", ["d3d46012"], indirect=True)
+@pytest.mark.parametrize(
+    ("change", "is_kept"),
+    [
+        ("UPDATE jobs SET taken = 99999; UPDATE version SET newest = 99999", True),
+        ("INSERT INTO jobs (slot, added, taken) SELECT slot, 99999, 0 FROM jobs", True),
+        ("UPDATE version SET oldest = 99999, newest = 99999", False),
+        ("DROP TABLE id_state", False),
+    ],
+    ids=["taken later", "added later", "of another time", "damaged"],
+)
+def test_an_old_table_counts_as_it_was_at_the_last_line_of_its_log(stored, change, is_kept):
+    folder = stored.folder / "jobs/data/groups"
+    (whole,) = loaded(shutil.copytree(folder, Path("whole"))).values()
+    with closing(sqlite3.connect(*folder.glob("*.waiting"))) as table:
+        table.executescript(change)
+
+    ((state, rows, _),) = loaded(folder).values()
+
+    assert rows == (whole[1] if is_kept else [])
+    ((lane, before),) = zip(state.lanes.values(), whole[0].lanes.values(), strict=True)
+    assert (lane.unfinished, lane.on_disk.rows) == (before.unfinished, len(rows))

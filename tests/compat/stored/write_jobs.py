@@ -39,7 +39,8 @@ def write_jobs(config):
         assert job.text == "once"
         job.ack(wait=True)
         deadline = time.monotonic() + 60
-        while not any(Path("data/groups").glob("*.waiting")):
+        # Since 0.10.0 the rows are in the group's one file, and its stop saves them.
+        while not any(x.suffix in {".waiting", ".sqlite"} for x in Path("data/groups").iterdir()):
             assert time.monotonic() < deadline
             time.sleep(0.2)
     return {"tokens": tokens, "delayed": DELAYED}

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from clusters import Cluster  # in tests/support
+from group_files import read_group
 from relay_pages import get, is_ready
 
 from luxrelay import Client, Group, connect
@@ -16,7 +17,6 @@ from luxrelay.client import Gap, PublisherConfig, Query
 from luxrelay.client.calls import Call
 from luxrelay.errors import PublishError
 from luxrelay.node.core.access.tokens import TokenFile
-from luxrelay.node.core.groups.storage.file import read_group
 from luxrelay.node.folder import read_runtime
 
 pytestmark = pytest.mark.slow
@@ -259,7 +259,7 @@ def test_a_relay_that_was_away_repeats_no_lane_that_was_released_and_dropped(rel
         submit(str(number), replicas=2)
     relays.stop(2)
     relays.work(1, 18)
-    (path,) = (relays.folder / "relay-1" / "data" / "groups").glob("*.group")
+    (path,) = (relays.folder / "relay-1" / "data" / "groups").glob("*.sqlite")
     for number in range(12):
         submit(f"new-{number}")
     # The file is rewritten once more lanes are dropped than kept: 14 of the 30, or up to 17.
@@ -283,7 +283,7 @@ def test_a_job_that_expires_while_it_runs_outlasts_its_coordinator(relays, event
         job = eventually(lambda: client.publish(TOPIC, "slow") and jobs.receive(2), 60)
         ids = [relays.at(x).peer_id for x in (1, 2)]
         coordinator = 1 + ids.index(relays.groups(1)[0]["coordinator"])
-        (path,) = (relays.folder / f"relay-{3 - coordinator}").rglob("*.group")
+        (path,) = (relays.folder / f"relay-{3 - coordinator}").rglob("*.sqlite")
 
         def has_waiting_loss():
             return any(each.unreported for each in read_group(path).lanes.values())

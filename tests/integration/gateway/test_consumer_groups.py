@@ -1,10 +1,11 @@
 """Consumer groups, through `Subscriber` and through the frames of a WebSocket."""
 
 import shutil
+import sqlite3
 import threading
 from base64 import b64decode
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -34,8 +35,9 @@ from luxrelay.errors import (
 from luxrelay.node.api.http import sessions
 from luxrelay.node.api.http.multiplex import stream_table
 from luxrelay.node.core.groups.storage import saver
-from luxrelay.node.core.groups.storage.file import GroupFile
+from luxrelay.node.core.groups.storage.database import GroupDatabase
 from luxrelay.node.core.groups.values import GroupStatus
+from luxrelay.node.core.groups.waiting.id_table import IdTable
 from luxrelay.node.store import RelayStoreConfig
 from luxrelay.sync.messages import WireMessage
 
@@ -495,7 +497,7 @@ def test_reset_and_delete(relay: Relay, eventually: Eventually) -> None:
     assert relay.status().lag == 0
     eventually(lambda: not relay.status().members)
     relay.admin("delete")
-    assert relay.stand.relay.groups.statuses() == list(relay.folder.glob("groups/*.group")) == []
+    assert relay.stand.relay.groups.statuses() == list(relay.folder.glob("groups/*.sqlite*")) == []
 
 
 def test_a_damaged_state_repeats_and_a_newer_one_stops_the_start(relay: Relay) -> None:
@@ -505,9 +507,10 @@ def test_a_damaged_state_repeats_and_a_newer_one_stops_the_start(relay: Relay) -
     relay.stand.stop()
     (path,) = (relay.folder / "groups").iterdir()
     whole = path.read_bytes()
-    path.write_bytes(whole.replace(b'"version": 1', b'"version": 2'))
+    with closing(sqlite3.connect(path)) as database:
+        database.execute("PRAGMA user_version = 3")
     shutil.copytree(relay.folder, relay.folder.with_name("copy"))
-    with pytest.raises(NodeError, match="format version 2"):
+    with pytest.raises(NodeError, match="format version 3"):
         RunningGateway(relay.folder.with_name("copy"), GENEROUS)
     path.write_bytes(whole[:40])
     relay.start()
@@ -528,8 +531,7 @@ def test_an_acknowledgement_is_not_confirmed_before_it_is_saved(
 
     monkeypatch.setattr(saver, "_RETRY_S", 0.01)
     with monkeypatch.context() as full:
-        full.setattr(GroupFile, "append", fail)
-        full.setattr(GroupFile, "replace", fail)
+        full.setattr(IdTable, "add", fail)
         socket.send(type="report", ack=[message["contentId"]], id=1, sync=True)
         eventually(lambda: len(failures) > 1)
         relay.publish(b"next")
@@ -551,15 +553,14 @@ def test_work_is_done_in_batches(relay: Relay, monkeypatch: pytest.MonkeyPatch) 
     relay.publish(*orders(2000))
     member = relay.member(ack_wait_s=3600)
     for owner, name in (
-        (GroupFile, "append"),
-        (GroupFile, "replace"),
+        (GroupDatabase, "save"),
         (stream_table, "apply_report"),
         (sessions.WebSocketMemberSink, "send"),
     ):
         call = partial(counted, name, getattr(owner, name))
         monkeypatch.setattr(owner, name, lambda *values, call=call: call(*values))
     assert handle(member, 2000) == orders(2000)
-    assert 1 <= calls.count("append") + calls.count("replace") <= 2
+    assert 1 <= calls.count("save") <= 2
     assert 8 <= calls.count("apply_report") <= 100
     assert 8 <= calls.count("send") <= 100
 

@@ -32,7 +32,7 @@ def tell(one, other, name):
 
 def has_id(relay, message):
     relay.checked()
-    return bool(relay.group._waiting.table.ids.of_message(message))
+    return bool(relay.group.file.ids.of_message(message))
 
 
 def member(relay):
@@ -70,7 +70,7 @@ def test_a_stuck_job_keeps_no_later_ids_at_its_relay_or_at_a_peer(make):
 
 
 def test_a_job_whose_id_has_found_no_room_is_marked_and_reported(relay, monkeypatch):
-    monkeypatch.setattr(id_room, "ROOM_BYTES_MIN", room_bytes := 20 * id_table.RUN_BYTES)
+    monkeypatch.setattr(id_room, "ROOM_BYTES_MIN", room_bytes := 20 * id_table.ROW_BYTES)
     monkeypatch.setattr("luxrelay.node.core.groups.registry.STORE_PART", 2**60)
     restart(relay)
 
@@ -82,7 +82,7 @@ def test_a_job_whose_id_has_found_no_room_is_marked_and_reported(relay, monkeypa
         relay.send(signer, job(name, id=name))
     assert names(relay.work(40, 40)) == FORTY
     relay.checked()
-    assert 0 < relay.group._waiting.table.ids.size_bytes <= room_bytes
+    assert 0 < relay.group.file.ids.totals.size_bytes <= room_bytes
     restart(relay)
     assert warnings() == []
     relay.send(signer, job("known", id=FORTY[-1]), job("forgotten", id=FORTY[0]), b"no id")

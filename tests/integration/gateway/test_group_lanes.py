@@ -6,12 +6,12 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 import trio
+from group_files import read_group
 
 from luxrelay.bus import MsgHeader, NamespaceId, SigningKey
 from luxrelay.client import Gap, LaneSigner, Outgoing
@@ -19,7 +19,7 @@ from luxrelay.node.core.groups import runner
 from luxrelay.node.core.groups.losses.expiry import Expiry
 from luxrelay.node.core.groups.peers.exchange import LaneOffer
 from luxrelay.node.core.groups.storage import saver
-from luxrelay.node.core.groups.storage.file import read_group
+from luxrelay.node.core.groups.storage.saved_group import rows_of
 from luxrelay.node.core.groups.values import FinishedMessage, SavedLane
 from luxrelay.node.store import RelayStoreConfig
 from luxrelay.node.store.queues import Releasable
@@ -101,7 +101,7 @@ class Works(Relay):
         return list(self.on_loop(self.group.progress.lanes))
 
     def saved(self) -> dict[NamespaceId, SavedLane]:
-        (path,) = (self.folder / "groups").glob("*.group")
+        (path,) = (self.folder / "groups").glob("*.sqlite")
         return dict(read_group(path).lanes)
 
 
@@ -213,15 +213,16 @@ def test_the_file_of_an_earlier_release_shrinks(works: Callable[..., Works]) -> 
     relay.work(1)
     relay.send(one, b"waits")
     relay.eventually(lambda: relay.saved()[one.namespace_id].extent.last == 2)
-    relay.on_loop(partial(relay.group.saver.save, whole=True))
     relay.stand.stop()
     (path,) = (relay.folder / "groups").iterdir()
-    old = json.loads(path.read_bytes().splitlines()[0])
-    del old["forgotten"], old["details"]
+    rows = rows_of(read_group(path), whole=True)
+    name = one.namespace_id.hex()
+    old = {"version": 1, "group": rows["group"], "lanes": {name: rows[f"lane {name}"][0]}}
+    old |= {key: rows["progress"][key] for key in ("store", "checked_ms", "counts")}
     for number in range(500):  # an entry that only an expiry has made has no timestamp
         dated = ["ab" * 32, now_ms() - HORIZON_MS] if number % 2 else ["", 0]
         old["lanes"][f"{number:040x}"] = [7, *dated, [], []]
-    path.write_text(json.dumps(old) + "\n")
+    path.with_suffix(".group").write_text(json.dumps(old) + "\n")
     relay.start()
     relay.checked()
     assert list(relay.saved()) == [one.namespace_id]

@@ -1,6 +1,7 @@
 """A job stays with its member, and holds its key, whatever happens to the group."""
 
 import pytest
+from group_files import read_group
 
 from luxrelay import Group
 from luxrelay.bus import MsgHeader
@@ -8,7 +9,6 @@ from luxrelay.bus.model.groups import id_of_job
 from luxrelay.bus.records.envelope import MessageEnvelope, wrap
 from luxrelay.bus.records.fields import encode_fields
 from luxrelay.bus.records.pack import new_pack
-from luxrelay.node.core.groups.storage.file import read_group
 
 from .conftest import TOPIC
 from .test_consumer_groups import PRIVATE, delivered, one, relays  # noqa: F401
@@ -64,7 +64,7 @@ def test_a_record_that_a_member_names_holds_the_older_jobs_of_its_key(relays):
 def test_a_members_name_is_saved_before_its_join_is_confirmed(relays):
     relay = relays()
     relay.socket(member="w")
-    (path,) = relay.folder.rglob("*.group")
+    (path,) = relay.folder.rglob("*.sqlite")
     assert read_group(path).holders == ["w"]
 
 

@@ -1,9 +1,7 @@
 """The records of packs as jobs: their dead letters, their waits on disk, and their figures."""
 
-import sqlite3
-from contextlib import closing
-
 import pytest
+from group_files import read_group
 
 from luxrelay import DeadLetter, Group
 from luxrelay.bus import MsgHeader
@@ -17,7 +15,6 @@ from luxrelay.errors import ClientRemoteError
 from luxrelay.node.core.groups.jobs import census
 from luxrelay.node.core.groups.losses import pack_sizes
 from luxrelay.node.core.groups.peers import failure_outbox
-from luxrelay.node.core.groups.storage.file import read_group
 from luxrelay.node.core.groups.waiting import jobs as waiting
 
 from .conftest import PARENT, TTL_MS, now_ms
@@ -176,21 +173,6 @@ def test_records_wait_on_disk_at_every_relay_and_are_counted_there(works, monkey
     assert [finish(each, 30) for each in relays] == [waited] * 3
 
 
-def test_a_table_without_the_columns_for_packs_keeps_its_rows(works, monkeypatch):
-    monkeypatch.setattr(waiting, "IN_MEMORY_MAX", 2)
-    relay = works()
-    send_pack(relay, sender(), 6)
-    fail_odd(relay, 6)
-    relay.checked()
-    relay.stand.stop()
-    (path,) = (relay.folder / "groups").glob("*.waiting")
-    with closing(sqlite3.connect(path)) as table:
-        table.executescript("ALTER TABLE jobs DROP pack; ALTER TABLE jobs DROP records")
-    relay.clock[0] += WAIT_MS + 10_000
-    relay.start()
-    assert finish(relay, 6) == [(1, index, 1) for index in range(6)]
-
-
 def test_packs_beyond_what_one_count_reads_are_estimated(works, monkeypatch):
     relay, signer = works(), sender()
     monkeypatch.setattr(census, "READ_MAX", 1)
@@ -235,7 +217,7 @@ def test_a_backlog_of_packs_is_counted_from_a_table_of_limited_size(works, monke
         relay.send(signer, b"plain")
     assert relay.status().lag == (jobs := sum(counts) + len(counts))
     relay.checked()
-    (path,) = (relay.folder / "groups").glob("*.group")
+    (path,) = (relay.folder / "groups").glob("*.sqlite")
     saved = read_group(path)
     assert [len(x) for x in saved.pack_sizes.values()] == [4]
     assert [len(x) for x in saved.pack_sums.values()] == [3]

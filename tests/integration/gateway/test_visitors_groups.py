@@ -70,5 +70,5 @@ def test_it_goes_when_it_has_had_no_member_for_the_horizon(
     relay.start()
     groups = relay.stand.relay.groups
     eventually(lambda: list(groups.runners) == [(TOPIC, "billing")])
-    assert len(list(relay.folder.glob("groups/*.group"))) == 1
+    assert len(list(relay.folder.glob("groups/*.sqlite"))) == 1
     assert trio.from_thread.run(groups.merge, offer, trio_token=relay.stand._token) is None

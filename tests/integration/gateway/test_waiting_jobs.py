@@ -1,6 +1,7 @@
 """Jobs that wait for a retry, a delay or their id, on a relay whose wall clock stands still."""
 
 import random
+import shutil
 import sqlite3
 from collections.abc import Callable, Sequence
 from contextlib import closing
@@ -8,11 +9,13 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from group_files import read_group
 
 from luxrelay.bus import ContentId, MsgHeader, topic_namespace
 from luxrelay.bus.records.envelope import MessageEnvelope, unwrap, wrap
 from luxrelay.bus.seq_ranges import of_seqs
 from luxrelay.client import Outgoing
+from luxrelay.errors import GatewayError
 from luxrelay.node.core.groups.jobs import open_jobs
 from luxrelay.node.core.groups.lanes.reading import heads_of
 from luxrelay.node.core.groups.peers.exchange import GroupOffer, LaneOffer
@@ -146,13 +149,22 @@ def test_the_oldest_job_shows_also_on_disk(relay: Works) -> None:
     assert relay.status().oldest.header.seq == 1
 
 
-def test_without_its_table_a_group_repeats_and_skips_nothing(relay: Works) -> None:
+@pytest.mark.parametrize("fault", ["damaged", "rows missing", "deleted in use"])
+def test_without_its_rows_a_group_repeats_and_skips_nothing(relay: Works, fault: str) -> None:
     relay.send(sender(), *(job(x, delay_ms=MINUTE_MS * (x % 2)) for x in range(20)))
     relay.work(10)
     assert in_memory(relay) <= 4
+    (path,) = relay.folder.glob("groups/*.sqlite")
+    if fault == "deleted in use":
+        shutil.rmtree(path.parent)
+        with pytest.raises(GatewayError, match="deleted"):
+            relay.on_loop(relay.group.saver.save)
+        relay.checked()
+        assert read_group(path).lanes
     relay.stand.stop()
-    (table,) = relay.folder.glob("groups/*.waiting")
-    table.write_bytes(b"damaged" * 1000)
+    if fault != "deleted in use":
+        with closing(sqlite3.connect(path)) as database, database:
+            database.execute("DROP TABLE jobs" if fault == "damaged" else "DELETE FROM jobs")
     relay.clock[0] += 2 * MINUTE_MS
     relay.start()
     socket, missing = relay.socket(1), set(texts(range(1, 20, 2)))
@@ -232,11 +244,11 @@ def test_a_repeat_has_the_same_id_and_the_same_record_key(relay: Works) -> None:
 def test_ids_that_were_stored_without_their_keys_still_stop_repeats(relay: Works) -> None:
     relay.send(sender(), job("first", id="1"))
     relay.work(1)
-    relay.stand.stop()
-    (path,) = relay.folder.glob("groups/*.waiting")
-    with closing(sqlite3.connect(path)) as database:
-        database.execute("ALTER TABLE id_state DROP COLUMN without_keys_ms")
-    relay.start()
+    relay.checked()
+    ids = relay.group.file.ids
+    ids.totals = ids.totals._replace(without_keys_ms=relay.clock[0])  # as the migration sets it
+    relay.on_loop(relay.group.saver.save)
+    restart(relay)
     relay.send(sender(), job("repeat", id="1", key="a"), job("other", id="2", key="a"))
     assert names(relay.work(1)) == ["other"]
 
@@ -247,7 +259,7 @@ def test_a_reset_forgets_the_ids(relay: Works) -> None:
     relay.admin("reset", "earliest")
     assert names(relay.work(1)) == ["first"]
     relay.admin("delete")
-    assert not list(relay.folder.glob("groups/*.waiting*"))
+    assert not list(relay.folder.glob("groups/*.sqlite*"))
 
 
 def test_a_group_may_keep_senders_apart(relay: Works) -> None:
@@ -331,7 +343,7 @@ def test_old_ids_are_deleted_but_not_before_their_copies_are_read(relay: Works) 
     relay.pass_time(MINUTE_MS)
     assert relay.work(1) == [b"good"]
     relay.checked()
-    assert relay.group._waiting.table.ids.oldest_ms() is None
+    assert relay.group.file.ids.oldest_ms() is None
 
 
 # Peers.

@@ -11,7 +11,7 @@ from luxrelay.node.core.commit.startup import StartupBarrier
 from luxrelay.node.core.commit.verdict_counts import VerdictCounts
 from luxrelay.node.core.fitness.assessment import Problem
 from luxrelay.node.core.fitness.monitor import FitnessMonitor
-from luxrelay.node.core.groups.storage.file import GROUPS_FOLDER
+from luxrelay.node.core.groups.storage.folder import GROUPS_FOLDER
 from luxrelay.node.folder import STORE_FOLDER
 from luxrelay.node.health.damage import damage_problems
 from luxrelay.node.health.disk import DiskWatch

@@ -23,13 +23,7 @@ from luxrelay.node.config.retention import require_choice, require_lanes
 from luxrelay.node.core.access.revocations import Revocations
 from luxrelay.node.core.access.revoked_tokens import RevokedTokens
 from luxrelay.node.core.access.tokens import TokenFile
-from luxrelay.node.core.groups.storage.file import (
-    DELETED_FILE,
-    GROUPS_FOLDER,
-    SUFFIX,
-    read_deleted,
-    read_group,
-)
+from luxrelay.node.core.groups.storage.folder import GROUPS_FOLDER, check_folder
 from luxrelay.node.core.topics.hosted import FOLLOWED_FILE
 from luxrelay.node.core.topics.policy_store import read_chains
 from luxrelay.node.folder import IDENTITY_FILE, STORE_FOLDER, _check_folder, peer_id_of
@@ -132,7 +126,7 @@ def _loaders(config: NodeConfig, now_ms: int) -> Iterator[Callable[[], object]]:
     yield partial(require_lanes, config)
     if config.gateway.listen:
         yield TokenFile(config.tokens_dir, config.gateway.tokens_max).check
-        yield partial(_read_groups, data / GROUPS_FOLDER)
+        yield partial(check_folder, data / GROUPS_FOLDER)
 
 
 def _on_copy(path: Path, load: Callable[[Path], object]) -> None:
@@ -143,14 +137,6 @@ def _on_copy(path: Path, load: Callable[[Path], object]) -> None:
                 load(shutil.copyfile(path, Path(folder, path.name)))
             except LuxRelayError as error:
                 raise ConfigError(error.what, where=str(path), hint=error.hint) from error
-
-
-def _read_groups(folder: Path) -> None:
-    for pattern, read in ((f"*{SUFFIX}", read_group), (DELETED_FILE, read_deleted)):
-        for path in fs.glob(folder, pattern):
-            # A start sets a damaged file aside, and a running relay may delete one.
-            with suppress(ValueError, FileNotFoundError):
-                read(path)
 
 
 def _open_store(config: NodeConfig, now_ms: int) -> None:

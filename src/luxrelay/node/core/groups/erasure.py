@@ -1,15 +1,12 @@
-"""Takes what is erased out of a group's parks and out of its files.
+"""Takes what is erased out of a group's parks and out of its file.
 
 A group stores no payload and no key. But a worker's error text often names the person whom a job is
-about, and stays in the group's file and table while the job waits, and for some time after.
+about, and stays in the group's file while the job waits, and for some time after.
 """
 
 from collections.abc import Callable, Mapping
 from functools import cache, partial
-from pathlib import Path
-from typing import Final
 
-from luxrelay.base.os import fs
 from luxrelay.bus import NamespaceId, message_id
 from luxrelay.bus.erasure.orders import Erasures
 from luxrelay.bus.seq_ranges import SeqRanges, inside
@@ -17,14 +14,6 @@ from luxrelay.node.core.groups.keys.parks import ParkedKeys
 from luxrelay.node.core.groups.lanes.lane import GroupLaneState
 from luxrelay.node.core.groups.values import Park, SavedJob, SavedPack, WaitingRow
 from luxrelay.node.store import RelayStore
-
-_ERROR_MARK: Final = b'"dead": [['
-"""A group's file has an error text only behind these bytes; see `states_json`."""
-
-
-def has_error_texts(path: Path) -> bool:
-    """Return whether any line of a group's file has one; blocks, and raises `OSError`."""
-    return fs.exists(path) and _ERROR_MARK in path.read_bytes()
 
 
 def erased_parks(parks: ParkedKeys, erasures: Erasures, topic: bytes) -> list[Park]:

@@ -6,18 +6,16 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial, reduce
-from pathlib import Path
 from typing import Final
 
 import trio
 
-from luxrelay.base.os import fs
 from luxrelay.bus import ContentId, NamespaceId, topic_namespace
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.bus.model.fitness import Service
 from luxrelay.bus.model.groups import DEAD_LETTERS, RESET_MS_MIN, JoinRequest
 from luxrelay.bus.proofs.storage_receipt import peer_text
-from luxrelay.errors import GatewayError, NodeError
+from luxrelay.errors import GatewayError
 from luxrelay.node.core.access.auth import Caller, Scope, authorize
 from luxrelay.node.core.fitness.rules import REFILL
 from luxrelay.node.core.groups import access
@@ -29,17 +27,10 @@ from luxrelay.node.core.groups.membership import Member, Membership, MemberSink,
 from luxrelay.node.core.groups.peers.exchange import GroupOffer
 from luxrelay.node.core.groups.peers.replication import Replication
 from luxrelay.node.core.groups.runner import GroupRunner
-from luxrelay.node.core.groups.storage.file import (
-    DELETED_FILE,
-    RETRIED_FILE,
-    SUFFIX,
-    GroupFile,
-    SavedGroup,
-    read_deleted,
-    read_group,
-    read_retried,
-    write_deleted,
-)
+from luxrelay.node.core.groups.storage.database import OpenFiles
+from luxrelay.node.core.groups.storage.file import GroupFile
+from luxrelay.node.core.groups.storage.folder import load_folder, load_group, write_deleted
+from luxrelay.node.core.groups.storage.saved_group import SavedGroup
 from luxrelay.node.core.groups.values import (
     TIME_MS_MAX,
     Counts,
@@ -112,6 +103,7 @@ class Groups:
         """The name and the groups of each queue, once its runners know that."""
         self._running: set[GroupRunner] = set()
         self._sessions: dict[trio.CancelScope, GroupRunner] = {}
+        self._open_files = OpenFiles()
         self._started_at = 0.0
         self._changing = trio.Lock()
         """Held from looking a group up until it is joined, reset or deleted."""
@@ -126,14 +118,14 @@ class Groups:
 
         """
         parts, self._started_at = self._parts, trio.current_time()
-        loaded = await trio.to_thread.run_sync(_load, parts.groups_folder)
+        loaded = await trio.to_thread.run_sync(load_folder, parts.groups_folder, self._open_files)
         found, self.deleted, self.retried.runs = loaded
         async with trio.open_nursery() as self._nursery:
-            for saved in found:
+            for file, saved in found:
                 # A deletion is recorded before its file is removed.
                 if saved.record.generation >= self.deleted.get(saved.record.key, Generation()):
                     self.deleted.pop(saved.record.key, None)
-                    self._start(saved)
+                    self._start(file, saved)
             await self._take_queues()
             self._nursery.start_soon(self._faults.keep, "group", self._follow_queues)
             parts.store.queues.released = self.released
@@ -166,7 +158,7 @@ class Groups:
                         if (runner := self.runners.get(key)) is not None:
                             await runner.forget_erased()
                     report(changes)
-                except GatewayError, OSError:  # the erasure then warns that it has not finished
+                except GatewayError:  # the erasure then warns that it has not finished
                     wait_s = _ERASURE_RETRY_S
                 await swept.wait(wait_s)
 
@@ -189,13 +181,13 @@ class Groups:
             await trio.sleep(_LEAVING_S)
         await runner.saver.save(whole=True)
         self._stop(runner)
-        while runner in self._running:  # noqa: ASYNC110  until it has closed its table
+        while runner in self._running:  # noqa: ASYNC110  until it has closed its file
             await trio.sleep(_LEAVING_S)
-        path = GroupFile(self._parts.groups_folder, *runner.record.key).path
-        self._start(await trio.to_thread.run_sync(read_group, path))
+        loaded = await trio.to_thread.run_sync(load_group, self._open_files, runner.file.path)
+        if loaded is not None:
+            self._start(*loaded)
 
-    def _start(self, saved: SavedGroup) -> GroupRunner:
-        file = GroupFile(self._parts.groups_folder, *saved.record.key)
+    def _start(self, file: GroupFile, saved: SavedGroup) -> GroupRunner:
         runner = self.runners[saved.record.key] = GroupRunner(
             self._parts,
             self._work,
@@ -417,11 +409,15 @@ class Groups:
     ) -> GroupRunner:
         now_ms = self._parts.clock_ms()
         saved = SavedGroup(record=record, store_id="", checked_ms=now_ms, counts=Counts(), lanes={})
-        runner = self._start(saved)
+        file = GroupFile.new(self._parts.groups_folder, record.key, self._open_files)
+        runner = self._start(file, saved)
         try:
             # What a peer has left out comes with its progress.
             await runner.reset(record, latest=record.latest and not of_peer, start_ms=start_ms)
         except BaseException:
+            # Its last save could otherwise meet the file of the next attempt.
+            with trio.CancelScope(shield=True), suppress(GatewayError):
+                await runner.saver.delete()
             self._stop(runner)
             raise
         self.deleted.pop(record.key, None)
@@ -714,32 +710,3 @@ async def _reconcile(runner: GroupRunner, theirs: GroupRecord) -> bool:
     elif record != ours:
         await runner.configure(record)
     return not (theirs.latest and theirs.created_ms > older.created_ms)
-
-
-def _load(
-    folder: Path,
-) -> tuple[list[SavedGroup], dict[GroupKey, Generation], frozenset[RetriedRange]]:
-    groups = _read_all(folder, f"*{SUFFIX}", read_group)
-    deleted = _read_all(folder, DELETED_FILE, read_deleted)
-    retried = _read_all(folder, RETRIED_FILE, read_retried)
-    return groups, deleted[0] if deleted else {}, frozenset(*retried)
-
-
-def _read_all[Loaded](folder: Path, pattern: str, read: Callable[[Path], Loaded]) -> list[Loaded]:
-    found = []
-    try:
-        for path in sorted(fs.glob(folder, pattern)):
-            try:
-                found.append(read(path))
-            except ValueError as error:
-                kept = path.replace(path.with_suffix(".unreadable"))
-                words = "the state of a group is unreadable; a peer or a member creates it again"
-                log(logging.ERROR, words, kept_as=str(kept), error=str(error)[:200])
-    except OSError as error:
-        raise NodeError(
-            f"cannot read the consumer groups: {error.strerror}",
-            where=str(error.filename or folder),
-            hint="fix the file's permissions or its disk; without the file its group starts again",
-            code="store.io",
-        ) from error
-    return found

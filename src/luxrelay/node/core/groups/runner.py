@@ -16,7 +16,7 @@ from luxrelay.bus.model.groups import JoinRequest, MemberReport
 from luxrelay.errors import GatewayError, StoreError
 from luxrelay.gossip import PeerId
 from luxrelay.node.core.feed import PENDING_MAX, CommitNotice, Overtaking
-from luxrelay.node.core.groups.erasure import ErrorEraser, erased_parks, has_error_texts
+from luxrelay.node.core.groups.erasure import ErrorEraser, erased_parks
 from luxrelay.node.core.groups.jobs.dispatch import MemberRecord
 from luxrelay.node.core.groups.jobs.payloads import PayloadFetcher
 from luxrelay.node.core.groups.jobs.records import GroupJob
@@ -38,7 +38,8 @@ from luxrelay.node.core.groups.peers.peer_failures import PeerFailures
 from luxrelay.node.core.groups.peers.peer_progress import PeerProgress
 from luxrelay.node.core.groups.ports import GroupRole, Peers
 from luxrelay.node.core.groups.state import GroupMachine
-from luxrelay.node.core.groups.storage.file import TABLE_SUFFIX, GroupFile, SavedGroup
+from luxrelay.node.core.groups.storage.file import GroupFile
+from luxrelay.node.core.groups.storage.saved_group import SavedGroup
 from luxrelay.node.core.groups.storage.saver import Saver
 from luxrelay.node.core.groups.values import (
     Arrival,
@@ -146,8 +147,7 @@ class GroupRunner:
             parts,
             work,
             self._state,
-            file.path.with_suffix(TABLE_SUFFIX),
-            saved.table,
+            file,
             record=lambda: self.record,
             warn=self.warnings.warn,
             is_queue=is_queue,
@@ -171,7 +171,7 @@ class GroupRunner:
         )
         self._saving: SavedGroup | None = None
         self._saved = dict(saved.lanes)
-        """The last saved form of each lane, so that a snapshot computes only those that changed."""
+        """The last saved form of each lane, so that a whole save computes only the changed ones."""
         self._dropped = 0
         """Lanes that only the file still has."""
         self._release = _queue_release(self._waiting, saved) if is_queue else None
@@ -234,6 +234,11 @@ class GroupRunner:
         """Ends `run`."""
 
     @property
+    def file(self) -> GroupFile:
+        """The file that has its state."""
+        return self._waiting.file
+
+    @property
     def finished(self) -> FinishedSlots:
         """What its queue has deleted while a peer may not know it."""
         return self._waiting.finished
@@ -293,7 +298,7 @@ class GroupRunner:
                 with suppress(GatewayError):  # it is logged, and costs only repeats
                     await self.saver.save()
             with trio.CancelScope(shield=True):
-                await in_thread(self._waiting.table.close)
+                await in_thread(self.file.database.close)
 
     # Members.
 
@@ -375,7 +380,7 @@ class GroupRunner:
         self.retries.after_dispatch()
         self._tell_peers()
         self._payloads.wake()
-        if state.lanes.changed or state.losses.unsaved:
+        if state.lanes.changed or state.losses.unsaved or self.file.database.has_changes:
             self.saver.request()
         for timed in () if waits else (state, self._waiting, self._leases, self.retries):
             wake_at = timed.wake_at()
@@ -395,17 +400,15 @@ class GroupRunner:
         self.step()
 
     async def forget_erased(self) -> None:
-        """Free erased keys and remove error texts, durably; raises `GatewayError`, `OSError`."""
+        """Free erased keys and remove error texts, durably; raises `GatewayError`."""
         store, lanes = self._parts.store, self._state.lanes
         parks = erased_parks(self.keys.parks, store.erasures, self._topic)
         self.keys.skip(parks)
         self.step()
         texts = ErrorEraser(store)
         lanes.changed.update(name for name, lane in lanes.items() if texts.clear_lane(name, lane))
-        await in_thread(partial(self._waiting.table.clear_errors, texts.cleared_row))
-        has_texts = await in_thread(partial(has_error_texts, self.saver.path))
-        if parks or has_texts:  # only a snapshot drops the file's earlier lines
-            await self.saver.save(whole=True)
+        if parks or self.file.has_errors:
+            await self.saver.save(whole=True, cleared=texts.cleared_row)
 
     def _free_deleted_keys(self) -> None:
         """Free the keys that were parked before their topic was deleted."""

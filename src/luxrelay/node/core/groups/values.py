@@ -529,13 +529,6 @@ class OnDisk(NamedTuple):
         return self.first, self.last
 
 
-class TableVersion(NamedTuple):
-    """One state of one table of waiting jobs."""
-
-    identity: int
-    number: int = 0
-
-
 class LostJobs(NamedTuple):
     """Jobs of a lane that have left the store unfinished."""
 

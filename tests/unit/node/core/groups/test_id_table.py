@@ -1,115 +1,134 @@
-"""The finished ids in a group's table, and the room that groups share for them."""
+"""The finished ids in a group's file, and the room that groups share for them."""
 
 import random
-import sqlite3
+import tempfile
+from contextlib import closing
 
+import numpy as np
 import pytest
+from group_files import new_file, reopened, save
 
-from luxrelay.node.core.groups.values import FinishedIds, TableVersion
-from luxrelay.node.core.groups.waiting import id_table
+from luxrelay.node.core.groups.values import FinishedIds
+from luxrelay.node.core.groups.waiting import id_index, id_table
+from luxrelay.node.core.groups.waiting.id_index import IdIndex
 from luxrelay.node.core.groups.waiting.id_room import ROOM_BYTES_MIN, IdRoom
-from luxrelay.node.core.groups.waiting.table import WaitingTable
 
 KEY, OTHER = b"k" * 16, b"o" * 16
+ONE, TWO = b"c" * 32, b"d" * 32
 
 
-def opened(tmp_path, *, exists=False):
-    return WaitingTable(tmp_path / "table", TableVersion(7), exists=exists)
-
-
-def fill(table, rng, times, ids_each):
+def fill(file, rng, times, ids_each):
     runs = [
         FinishedIds(rng.randbytes(32), sent_ms, [rng.randbytes(16) for _ in range(ids_each)])
         for sent_ms in times
     ]
-    table.sync(runs, 0)
+    save(file, ids=runs)
     return runs
 
 
-def known(table, run):
-    return len(table.ids.look_up(run.keys, run.sent_ms, 100)[0])
+def known(file, run):
+    return len(file.ids.finished(run.keys, run.sent_ms, 100))
 
 
-@pytest.mark.parametrize("reopened", [False, True])
-@pytest.mark.parametrize("indexed", [False, True])
-def test_an_id_counts_within_its_window_until_it_expires(tmp_path, indexed, reopened):
-    table = opened(tmp_path)
-    table.sync([FinishedIds(b"c", 1000, [KEY]), FinishedIds(b"d", 5000, [KEY])], 0, (), 6000)
-    if indexed:
-        table.ids.index()
-    if reopened:
-        table.close()
-        table = opened(tmp_path, exists=True)
+@pytest.mark.parametrize("restarts", [False, True])
+def test_an_id_counts_within_its_window_until_it_expires(tmp_path, restarts):
+    file = new_file(tmp_path)
+    save(file, ids=[FinishedIds(ONE, 1000, [KEY]), FinishedIds(TWO, 5000, [KEY])], now_ms=6000)
+    file = reopened(file) if restarts else file
 
     def finished(*times):
-        return [table.ids.look_up([OTHER, KEY], each, 100)[0] == {KEY} for each in times]
+        return [file.ids.finished([OTHER, KEY], each, 100) == {KEY} for each in times]
 
-    assert finished(900, 901, 1099, 1100, 5000) == [False, True, True, False, True]
-    assert table.ids.of_message(b"c") == [FinishedIds(b"c", 1000, [KEY])]
-    table.ids.index()
-    table.ids.expire([(0, 999)], 6000)
-    table.ids.expire([(0, 1000)], 5999)
-    assert finished(1000) == [True]
-    table.ids.expire([(0, 1000)], 6000)
-    assert (finished(1000, 5000), table.ids.evicted_ms) == ([False, True], 0)
-    table.close()
+    with closing(file.database):
+        assert finished(900, 901, 1099, 1100, 5000) == [False, True, True, False, True]
+        assert file.ids.of_message(ONE) == [FinishedIds(ONE, 1000, [KEY])]
+        file.ids.expire([(0, 999)], 6000)
+        file.ids.expire([(0, 1000)], 5999)
+        assert finished(1000) == [True]
+        file.ids.expire([(0, 1000)], 6000)
+        assert (finished(1000, 5000), file.ids.totals.evicted_ms) == ([False, True], 0)
 
 
 def test_the_oldest_are_evicted_and_that_is_remembered(tmp_path):
-    table = opened(tmp_path)
-    runs = fill(table, random.Random(1), [3000, 1000, 2000], 50)
-    table.ids.index()
-    table.ids.evict(table.ids.size_bytes // 2)
-    table.close()
-    table = opened(tmp_path, exists=True)
-    assert ([known(table, each) for each in runs], table.ids.evicted_ms) == ([50, 0, 0], 2000)
-    assert table.ids.size_bytes == id_table.RUN_BYTES + 50 * id_table.ID_BYTES
-    table.close()
+    file = new_file(tmp_path)
+    runs = fill(file, random.Random(1), [3000, 1000, 2000], 50)
+    file.ids.evict(file.ids.totals.size_bytes // 2)
+    save(file)
+    file = reopened(file)
+    with closing(file.database):
+        assert [known(file, each) for each in runs] == [50, 0, 0]
+        assert file.ids.totals.evicted_ms == 2000
+        assert file.ids.totals.size_bytes == id_table.ROW_BYTES + 50 * id_table.ID_BYTES
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_the_answers_are_those_of_a_plain_list(tmp_path, monkeypatch, seed):
+    """The limits are tiny, and with an odd seed all ids have one of a few entries."""
+    monkeypatch.setattr(id_table, "BATCH_MAX", 5)
+    monkeypatch.setattr(id_index, "IN_MEMORY_MAX", 40)
+    monkeypatch.setattr(id_index, "SEGMENT_MAX", 600)
+    if seed % 2:
+        prefixes = IdIndex._prefixes
+        monkeypatch.setattr(IdIndex, "_prefixes", lambda *x: prefixes(*x) & np.uint64(15 << 60))
+    rng, file, saved = random.Random(seed), new_file(tmp_path), []
+    # The numbers of the rows will pass the most that an entry has room for.
+    file.ids.totals = file.ids.totals._replace(last_row=id_index.ROWS_MAX - 40)
+    keys = [rng.randbytes(16) for _ in range(600)]
+    for now_ms in range(100, 4000, 50):
+        some = rng.sample(keys, rng.choice([1, 5, 130]))
+        saved.append(ids := FinishedIds(rng.randbytes(32), now_ms - rng.randrange(99), some))
+        save(file, ids=[ids])
+        if rng.random() < 0.3:
+            first = rng.randrange(now_ms)
+            while file.ids.expire([(first, first + 500)], now_ms):
+                pass
+            saved = [each for each in saved if not first <= each.sent_ms <= first + 500]
+            save(file)
+        file = reopened(file) if rng.random() < 0.05 else file
+        asked, time_ms = rng.sample(keys, 50), rng.randrange(now_ms)
+        near = {key for each in saved if abs(each.sent_ms - time_ms) < 300 for key in each.keys}
+        assert file.ids.finished(asked, time_ms, 300) == near.intersection(asked)
+    file.database.close()
+
+
+def test_the_index_shrinks_with_its_rows_and_needs_no_disk(tmp_path, monkeypatch):
+    def refuse(**_):
+        raise OSError(28, "No space left on device")
+
+    monkeypatch.setattr(id_index, "IN_MEMORY_MAX", 10)
+    monkeypatch.setattr(tempfile, "TemporaryFile", refuse)
+    index, keys = IdIndex(tmp_path), random.Random(1).randbytes(16 * 1000)
+    index.add(range(1, 101), [10] * 100, keys)
+    index.remove((row, 10) for row in range(1, 100))
+    assert sorted(index.candidates(keys)) == [(at, 100) for at in range(990, 1000)]
 
 
 @pytest.mark.parametrize(("ids_each", "count"), [(1, 2000), (130, 40), (1400, 4)])
 def test_the_file_is_no_larger_than_its_ids_count_as(tmp_path, ids_each, count):
-    table, rng, now_ms = opened(tmp_path), random.Random(1), 1_800_000_000_000
-    table.sync([], 0)
-    table.close()
-    empty_bytes = table.path.stat().st_size
-    table = opened(tmp_path, exists=True)
+    file, rng, now_ms = reopened(new_file(tmp_path)), random.Random(1), 1_800_000_000_000
+    empty_bytes = file.path.stat().st_size
     for turn in range(5):
-        fill(table, rng, range(now_ms + turn * count, now_ms + (turn + 1) * count), ids_each)
-        table.ids.index()
-        table.ids.expire([(0, now_ms + (turn - 2) * count)], now_ms)
-    table.close()
-    assert 0.5 < (table.path.stat().st_size - empty_bytes) / table.ids.size_bytes <= 1
+        fill(file, rng, range(now_ms + turn * count, now_ms + (turn + 1) * count), ids_each)
+        file.ids.expire([(0, now_ms + (turn - 2) * count - 1)], now_ms)
+    save(file)
+    file.database.close()
+    index_bytes = 8 * 3 * count * ids_each
+    used_bytes = file.path.stat().st_size - empty_bytes + index_bytes
+    assert 0.5 < used_bytes / file.ids.totals.size_bytes <= 1
 
 
-def test_the_work_for_some_ids_does_not_grow_with_the_table(tmp_path):
-    table, rng, steps = opened(tmp_path), random.Random(1), []
-    fill(table, rng, range(2000, 2020), 1000)
-    table.ids.index()
-    table._database.set_progress_handler(lambda: steps.append(1), 100)
-    (run,) = fill(table, rng, [1000], 100)
-    table.ids.index()
-    assert known(table, run) == 100
-    table.ids.expire([(0, 1000)], 0)
-    assert known(table, run) == 0
-    assert len(steps) < 200  # a scan would take over 600
-    table.close()
-
-
-def test_the_ids_of_the_last_release_are_kept_and_expire(tmp_path):
-    table = opened(tmp_path)
-    table.sync([], 0)
-    table.close()
-    with sqlite3.connect(table.path) as database:
-        database.executescript("DROP TABLE id_runs; DROP TABLE id_state")
-        database.execute("INSERT INTO ids VALUES (?, 1000, ?)", (KEY, b"c"))
-    database.close()
-    table = opened(tmp_path, exists=True)
-    (run,) = table.ids.of_message(b"c")
-    assert (run.keys, known(table, run)) == ([KEY], 1)
-    table.ids.expire([(0, 1000)], 1000)
-    assert (known(table, run), table.ids.size_bytes) == (0, 0)
-    table.close()
+def test_sqlite_does_no_work_for_each_id(tmp_path):
+    file, rng, steps = new_file(tmp_path), random.Random(1), []
+    fill(file, rng, range(2000, 2020), 1000)
+    file.ids.index()
+    with file.database.using() as connection:
+        connection.set_progress_handler(lambda: steps.append(1), 1)
+    (run,) = fill(file, rng, [1000], 6000)
+    assert not file.ids.finished([rng.randbytes(16) for _ in range(6000)], 1000, 100)
+    file.ids.expire([(0, 1000)], 0)
+    assert len(steps) < 3 * 6000  # about a hundred for each row
+    assert known(file, run) == 0
+    file.database.close()
 
 
 def test_a_group_may_take_what_the_others_leave_and_an_equal_share_of_the_rest():

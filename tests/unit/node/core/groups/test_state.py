@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from group_files import through_file
 
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId, SigningKey, sha3_commitment
 from luxrelay.bus.answers import Gap
@@ -19,8 +20,6 @@ from luxrelay.node.core.groups.lanes import progress
 from luxrelay.node.core.groups.lanes.lane_table import GroupLaneTable
 from luxrelay.node.core.groups.lanes.progress import LaneProgress
 from luxrelay.node.core.groups.state import GroupMachine
-from luxrelay.node.core.groups.storage import file
-from luxrelay.node.core.groups.storage.file import GroupFile, SavedGroup, read_group
 from luxrelay.node.core.groups.values import (
     Arrival,
     Checkpoint,
@@ -29,7 +28,6 @@ from luxrelay.node.core.groups.values import (
     Forgotten,
     GroupLimits,
     GroupPage,
-    GroupRecord,
     GroupSettings,
     LaneChange,
     SavedLane,
@@ -371,28 +369,6 @@ def test_limits_repeat_messages_and_skip_none(monkeypatch: pytest.MonkeyPatch) -
     assert got(member) == [3]
 
 
-def test_a_torn_file_gives_an_earlier_state(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(file, "_LOG_BYTES_MIN", 780)
-    record = GroupRecord(topic="/t", name="g", owner="", settings=GroupSettings(), created_ms=1)
-
-    def at(seq: int) -> SavedGroup:
-        lanes = {A: SavedLane(Checkpoint(seq, b"c" * 32, 5), [(1, 1)], {1: 2})}
-        return SavedGroup(record=record, store_id="s", checked_ms=1, counts=Counts(), lanes=lanes)
-
-    log = GroupFile(tmp_path, "/t", "g")
-    log.replace(at(seq := 1))
-    while not log.needs_snapshot:
-        log.append(at(seq := seq + 1))
-    assert (seq, read_group(log.path)) == (4, at(4))
-    whole = log.path.read_bytes()
-    log.path.write_bytes(whole[:-9])
-    assert read_group(log.path) == at(3)
-    log.path.write_bytes(whole.replace(b'[3, "', b'[9, "'))
-    assert read_group(log.path) == at(2)
-
-
 # Members that work on several jobs at once.
 
 
@@ -452,12 +428,7 @@ def test_holders_and_delays_survive_a_restart(returns: bool, tmp_path: Path) -> 
     world = World(ack_wait_ms=600_000)
     world.put(A, 1, 2, 3)
     world.report(world.join(3, name="w"), nak={ids(3)[0]: 100_000})
-    record = GroupRecord(topic="/t", name="g", owner="", settings=world.settings, created_ms=1)
-    saved = SavedGroup(
-        record=record, store_id="s", checked_ms=1, counts=Counts(), lanes=world.group.saved()
-    )
-    (log := GroupFile(tmp_path, "/t", "g")).replace(saved)
-    world.restart(dict(read_group(log.path).lanes))
+    world.restart(through_file(tmp_path, world.group.saved()))
     other = world.join(9)
     assert got(other) == []
     if returns:
@@ -696,10 +667,7 @@ def test_a_rejected_job_is_not_delivered_again_after_a_restart(tmp_path: Path) -
     world = World()
     world.put(A, 1)
     world.report(world.join(1), reject=ids(1), errors=dict.fromkeys(ids(1), "no such item"))
-    record = GroupRecord(topic="/t", name="g", owner="", settings=world.settings, created_ms=1)
-    saved = {"store_id": "", "checked_ms": 0, "counts": Counts(), "lanes": world.group.saved()}
-    (written := GroupFile(tmp_path, "/t", "g")).replace(SavedGroup(record=record, **saved))
-    world.restart(dict(read_group(written.path).lanes))
+    world.restart(through_file(tmp_path, world.group.saved()))
     assert got(world.join(1)) == []
     assert [(x.reason, x.error) for x in world.group.dispatcher.dead] == [
         ("reject", "no such item")

@@ -22,7 +22,7 @@ from luxrelay.node.core.groups.keys.parks import ParkedKeys
 from luxrelay.node.core.groups.peers.tips import Tips
 from luxrelay.node.core.groups.ports import Peers
 from luxrelay.node.core.groups.state import GroupMachine
-from luxrelay.node.core.groups.storage.file import SavedGroup
+from luxrelay.node.core.groups.storage.saved_group import SavedGroup
 from luxrelay.node.core.groups.values import GroupKey, Park, ParkedKey
 from luxrelay.node.core.parts import RelayParts
 from luxrelay.node.core.subscriptions.gaps import CATCH_UP_WAIT_S

@@ -1,31 +1,28 @@
 """The index by key of a group's waiting rows; `WaitingTable` gives each call its transaction.
 
-An entry belongs to one row of ``jobs``, counts while that is not taken, and is deleted with it. So
-it needs no versions of its own.
+An entry belongs to one row of ``jobs``, and is deleted with it.
 """
 
 from collections.abc import Iterable, Mapping
 from itertools import batched
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from luxrelay.node.core.groups.keys.message_keys import time_of
+from luxrelay.node.core.groups.storage.database import Connection
 from luxrelay.node.core.groups.values import NEVER_MS, KeyEntry
-
-if TYPE_CHECKING:
-    from sqlite3 import Connection
 
 SCHEMA: Final = (
     (
-        "CREATE TABLE IF NOT EXISTS keys"
+        "CREATE TABLE keys"
         " (key, place, job INTEGER, has_timer, PRIMARY KEY (key, place, job)) WITHOUT ROWID"
     ),
-    "CREATE INDEX IF NOT EXISTS keys_by_job ON keys (job)",
+    "CREATE INDEX keys_by_job ON keys (job)",
     (
-        "CREATE TRIGGER IF NOT EXISTS keys_go AFTER DELETE ON jobs"
+        "CREATE TRIGGER keys_go AFTER DELETE ON jobs"
         " BEGIN DELETE FROM keys WHERE job = old.rowid; END"
     ),
 )
-_LIVE: Final = " FROM keys CROSS JOIN jobs ON jobs.rowid = job AND taken = 0"
+_LIVE: Final = " FROM keys CROSS JOIN jobs ON jobs.rowid = job"
 _WAKE: Final = (
     "UPDATE jobs SET due_ms = min(due_ms, ?1) WHERE (due_ms = ?2 OR pack IS NOT NULL) AND rowid "
 )
@@ -41,10 +38,7 @@ def add(database: Connection, row: int | None, entries: Iterable[KeyEntry]) -> N
 
 def of_slot(database: Connection, slot: bytes) -> list[KeyEntry]:
     """Return the keys of a slot's rows."""
-    query = (
-        "SELECT key, place FROM jobs CROSS JOIN keys ON job = jobs.rowid"
-        " WHERE slot = ? AND taken = 0"
-    )
+    query = "SELECT key, place FROM jobs CROSS JOIN keys ON job = jobs.rowid WHERE slot = ?"
     return [KeyEntry(*each) for each in database.execute(query, [slot])]
 
 

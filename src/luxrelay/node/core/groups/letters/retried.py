@@ -20,7 +20,7 @@ from luxrelay.bus.records.dead_letter import letter_of_line
 from luxrelay.bus.seq_ranges import minus, union, within
 from luxrelay.errors import GatewayError
 from luxrelay.node.core.groups.lanes.reading import heads_of, messages_in
-from luxrelay.node.core.groups.storage.file import write_retried
+from luxrelay.node.core.groups.storage.folder import write_retried
 from luxrelay.node.core.groups.values import RetriedRange
 from luxrelay.node.core.limits.threads import in_thread
 from luxrelay.node.core.parts import RelayParts

@@ -16,7 +16,7 @@ from luxrelay.node.core.groups.letters.retried import RetriedLetters
 from luxrelay.node.core.groups.letters.retries import PENDING_MAX, Retries
 from luxrelay.node.core.groups.ports import Peers
 from luxrelay.node.core.groups.state import GroupMachine
-from luxrelay.node.core.groups.storage.file import SavedGroup
+from luxrelay.node.core.groups.storage.saved_group import SavedGroup
 from luxrelay.node.core.groups.values import GroupRecord, Retry
 from luxrelay.node.core.groups.warnings import GroupWarnings
 from luxrelay.node.core.limits.work import WorkerPool

@@ -10,6 +10,8 @@ from luxrelay.bus.records.index_sets import indexes_of
 from luxrelay.node.core.groups.jobs.records import GroupJob, PackOfJobs
 from luxrelay.node.core.groups.values import SavedJob, SavedPack
 
+ERROR_MARK: Final = '"dead": [['
+"""The JSON of jobs has an error text only behind these characters; see `states_json`."""
 _RUN_MAX: Final = 65_536
 """A longer run of jobs is damage."""
 

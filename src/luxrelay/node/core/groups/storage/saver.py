@@ -2,13 +2,14 @@
 
 import logging
 from collections.abc import Callable
-from dataclasses import replace
+from functools import partial
 from typing import Final
 
 import trio
 
 from luxrelay.errors import GatewayError
-from luxrelay.node.core.groups.storage.file import GroupFile, SavedGroup
+from luxrelay.node.core.groups.storage.file import Cleared, GroupFile
+from luxrelay.node.core.groups.storage.saved_group import SavedGroup
 from luxrelay.node.core.groups.waiting.driver import WaitingDriver
 from luxrelay.node.core.limits.threads import in_thread
 from luxrelay.node.core.log import field_log
@@ -25,7 +26,7 @@ class Saver:
 
     Args:
         file: Where to.
-        waiting: Has the table that is synced before the file.
+        waiting: Has the finished ids and slots, and changes the waiting rows.
         state: Returns the whole state for True, else that of the lanes changed since its last call.
         on_saved: Called after each write.
 
@@ -39,10 +40,9 @@ class Saver:
         on_saved: Callable[[], None],
     ) -> None:
         self._file, self._waiting = file, waiting
-        self.path = file.path
         self._state = state
         self._on_saved = on_saved
-        self._lock = trio.Lock()
+        self._lock = waiting.rows_lock
         self._due, self._urgent = trio.Event(), trio.Event()
         self._has_saved = trio.Event()
         self._failing = self._deleted = self._whole = False
@@ -81,8 +81,8 @@ class Saver:
         """Whether a request has not been served."""
         return self._due.is_set()
 
-    async def save(self, *, whole: bool = False) -> None:
-        """Save the present state now, also in a task that is cancelled.
+    async def save(self, *, whole: bool = False, cleared: Cleared | None = None) -> None:
+        """Save the present state now, also in a task that is cancelled; see `GroupFile.save`.
 
         Raises:
             GatewayError: the disk refuses (``store.io``).
@@ -95,24 +95,19 @@ class Saver:
                 await self._lock.acquire()
             try:
                 if not self._deleted:
-                    await self._save(whole=whole or self._whole or self._file.needs_snapshot)
+                    await self._save(whole or self._whole or self._file.needs_whole, cleared)
             finally:
                 self._lock.release()
 
-    async def _save(self, *, whole: bool) -> None:
-        state, self.begun, self._whole = self._state(whole), self.begun + 1, False
-        write = self._file.replace if whole else self._file.append
-        version, sync_table, table_saved = self._waiting.to_save()
-
-        def write_both() -> None:
-            sync_table()
-            write(replace(state, table=version))
-
+    async def _save(self, whole: bool, cleared: Cleared | None) -> None:
+        self.begun += 1
+        self._whole = False
+        state = self._state(whole)
+        finished, table_saved = self._waiting.to_save()
         try:
-            await self._on_disk(write_both)
-        except GatewayError:
-            self._whole = True  # the lanes that had changed are in no line
-            raise
+            await self._on_disk(
+                partial(self._file.save, state, finished, whole=whole, cleared=cleared)
+            )
         finally:
             self._has_saved.set()
             self._has_saved = trio.Event()
@@ -123,9 +118,8 @@ class Saver:
     async def delete(self) -> None:
         """Remove the file for good; raises as `save` does."""
         async with self._lock:
-            await self._on_disk(self._file.delete)
+            await self._on_disk(self._file.database.remove)
             self._deleted = True
-            await self._on_disk(self._waiting.table.remove)
 
     async def _on_disk(self, call: Callable[[], None]) -> None:
         try:

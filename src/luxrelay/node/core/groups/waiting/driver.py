@@ -6,7 +6,6 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache, partial
-from pathlib import Path
 from typing import Final, NamedTuple, Protocol
 
 import trio
@@ -27,6 +26,7 @@ from luxrelay.node.core.groups.lanes import reading
 from luxrelay.node.core.groups.lanes.lane_reader import READ_MAX
 from luxrelay.node.core.groups.lanes.lane_table import gone_up_to
 from luxrelay.node.core.groups.state import GroupMachine
+from luxrelay.node.core.groups.storage.file import Finished, GroupFile
 from luxrelay.node.core.groups.values import (
     RECORD_IDS_MAX,
     FinishedIds,
@@ -39,7 +39,6 @@ from luxrelay.node.core.groups.values import (
     MessageKeys,
     SavedPack,
     Slot,
-    TableVersion,
     WaitingRow,
     packs_in,
 )
@@ -89,8 +88,7 @@ class WaitingDriver:
         parts: The relay's parts.
         work: Its threads.
         state: The group.
-        path: The table's file.
-        version: What the group's file names; None for a group without a table.
+        file: Its file.
         record: Returns the group's.
         warn: Logs what the disk refuses.
         is_queue: The topic is a queue for this group.
@@ -103,8 +101,7 @@ class WaitingDriver:
         parts: RelayParts,
         work: WorkerPool,
         state: GroupMachine,
-        path: Path,
-        version: TableVersion | None,
+        file: GroupFile,
         *,
         record: Callable[[], GroupRecord],
         warn: WaitingLog,
@@ -114,24 +111,29 @@ class WaitingDriver:
         self._record, self._is_queue = record, is_queue
         self._parts, self._work, self._state, self._warn = parts, work, state, warn
         self._topic = topic_namespace(state.topic)
-        self._version = version or TableVersion(parts.clock_ms())
-        self.table = WaitingTable(path, self._version, exists=version is not None)
-        self._saved = self._version.number
-        """The version that the group's file has."""
+        self.file = file
+        self.rows_lock = trio.Lock()
+        """Keeps a save from falling between a change of the rows and that of their lanes."""
         self._saved_table: WaitingTable | None = self.table
-        """The table that the group's file names; None between a new one and the next save."""
+        """The table that the last save had; None between a new one and the next save."""
         self._retry_at = 0.0
         self.census = JobCensus(state, parts.store, lambda: self.table)
-        self.ids = IdKeeper(parts, state, lambda: self.table, room)
+        self.ids = IdKeeper(parts, state, file, room)
         self._warned_ms = 0
         self.finished = FinishedSlots(lambda: self.table, parts.clock_ms())
         """Stays empty unless the topic is a queue for this group, and the relay has peers."""
+
+    @property
+    def table(self) -> WaitingTable:
+        """The group's present table."""
+        return self.file.table
 
     # Steps.
 
     def next_step(self) -> Callable[[], Awaitable[Sequence[Gap]]] | None:
         """Return the work with the table that is due, if any."""
-        if self.table.lost:  # at once: each check for expiry would fail, and renew the pause
+        # At once, since each check for expiry would fail, and renew the pause.
+        if self.file.database.is_lost:
             return self._recover
         if trio.current_time() < self._retry_at:
             return None
@@ -180,19 +182,19 @@ class WaitingDriver:
         return ()
 
     async def _move_out(self) -> Sequence[Gap]:
-        waiting, number = self._state.waiting, self._version.number + 1
+        waiting = self._state.waiting
 
         def add() -> list[WaitingRow]:
-            self.table.add(dated := self._dated(rows), number)
+            self.table.add(dated := self._dated(rows))
             return dated
 
-        if rows := waiting.surplus(trio.current_time()):
-            if added := await self._try(add):
-                self._version = self._version._replace(number=number)
-                self._state.jobs.key_order.moved(entry for row in added for entry in row.keys)
-                waiting.moved(added, trio.current_time())
-            else:
-                waiting.not_moved(rows, trio.current_time())
+        async with self.rows_lock:
+            if rows := waiting.surplus(trio.current_time()):
+                if added := await self._try(add):
+                    self._state.jobs.key_order.moved(entry for row in added for entry in row.keys)
+                    waiting.moved(added, trio.current_time())
+                else:
+                    waiting.not_moved(rows, trio.current_time())
         return ()
 
     def _dated(self, rows: Sequence[WaitingRow]) -> list[WaitingRow]:
@@ -243,35 +245,32 @@ class WaitingDriver:
             pages.update((slot, self._marked(page)) for slot, page in pages.items())
             return taken
 
-        if not (rows := self._account(await self._try(take))):
+        if not (rows := await self._take_with(take)):
             return ()
         return state.reader.read_rows(rows, pages, trio.current_time(), self._parts.clock_ms())
 
     def _take(self, slots: Sequence[Slot]) -> _Taken:
-        return _Taken(*self.table.take(slots, self._version.number + 1)) if slots else _Taken()
+        return _Taken(*self.table.take(slots)) if slots else _Taken()
 
-    def _account(self, taken: _Taken | None) -> Sequence[WaitingRow]:
-        """Pass on what has left the table; the caller must reopen or give up its rows at once."""
-        if taken is None or not taken.rows:
-            return ()
-        self._version = self._version._replace(number=self._version.number + 1)
-        self._state.waiting.taken(*taken)
-        return taken.rows
+    async def _take_with(self, take: Callable[[], _Taken]) -> Sequence[WaitingRow] | None:
+        """Return what a call takes, or None if it fails; reopen or give up these rows at once."""
+        async with self.rows_lock:
+            if (taken := await self._try(take)) is None:
+                return None
+            self._state.waiting.taken(*taken)
+            return taken.rows
 
     async def _recover(self) -> Sequence[Gap]:
-        self._warn("a group has lost its table of waiting jobs; it may get messages again")
+        self._warn("a group's file was damaged or deleted; it may get messages again")
         await self.discard()
         return ()
 
     async def discard(self) -> None:
         """Begin a new table; what had rows is read again, and the finished ids are forgotten."""
-        with trio.CancelScope(shield=True), suppress(OSError):  # the new one tries again
-            await in_thread(self.table.remove)
-        self._saved_table = None
-        self._state.waiting.table_lost()
-        identity = max(self._parts.clock_ms(), self._version.identity + 1)
-        self._version, self._saved = TableVersion(identity), 0
-        self.table = WaitingTable(self.table.path, self._version, exists=False)
+        async with self.rows_lock:
+            self._saved_table = None
+            await in_thread(self.file.clear)
+            self._state.waiting.table_lost()
 
     # Ids and delays.
 
@@ -361,9 +360,9 @@ class WaitingDriver:
             shared.update(x.slot for x in taken.rows if set(slots[x.slot]) - {x.content_id})
             return taken
 
-        taken = await self._try(take) if asked else _Taken()
-        self._state.reader.reopen_rows(self._account(taken), shared)
-        return taken is not None
+        rows = await self._take_with(take) if asked else ()
+        self._state.reader.reopen_rows(rows or (), shared)
+        return rows is not None
 
     async def rows_in(
         self, name: NamespaceId, first: int, last: int, limit: int
@@ -382,7 +381,7 @@ class WaitingDriver:
 
     async def unknown(self, failures: Sequence[JobFailure]) -> Sequence[JobFailure]:
         """Return those that no row has yet, so that a repeated offer moves no rows."""
-        if not self.table.exists:
+        if not self.table.has_rows:
             return failures
         rows_of, packs = cache(self.table.rows), packs_in(failures)
 
@@ -409,7 +408,7 @@ class WaitingDriver:
         unsaved, ids = defaultdict[ContentId, list[FinishedIds]](list), {}
         for each in self._state.jobs.ids.unsaved.values():
             unsaved[each.content_id].append(each)
-        asked = within(of_seqs(slots), *lane.on_disk.span) if table.exists else ()
+        asked = within(of_seqs(slots), *lane.on_disk.span) if table.has_rows else ()
 
         def read() -> tuple[SeqRanges, int]:
             rows = of_seqs(seq for _, seq in table.slots(name, asked, sys.maxsize))
@@ -418,7 +417,7 @@ class WaitingDriver:
                 for content_id in contents:
                     own = unsaved[content_id]
                     with suppress(OSError):
-                        own += table.ids.of_message(content_id)
+                        own += self.file.ids.of_message(content_id)
                     if keys := sorted({key for each in own for key in each.keys}):
                         ids[content_id] = own[0]._replace(keys=keys)
                         count += 2 + len(keys) // RECORD_IDS_MAX
@@ -439,11 +438,11 @@ class WaitingDriver:
         if self.ids.unsure_at_ms != self._warned_ms:
             self._warned_ms = self.ids.unsure_at_ms
             self._warn("a group has no room for the ids of a whole window; repeats may run again")
-        if self.ids.check() and self.table.exists:
+        if self.ids.check() and self.file.ids.totals.size_bytes:
             await self._try(self.ids.tidy)
-        if self.table.exists:
+        if self.table.has_rows:
             while len(gaps) < GAPS_MAX and (
-                rows := self._account(await self._try(partial(self._take_gone, heads)))
+                rows := await self._take_with(partial(self._take_gone, heads))
             ):
                 gaps += self._state.reports.expire_rows(rows, heads)
         return gaps
@@ -458,7 +457,7 @@ class WaitingDriver:
             while self.table.forget_finished(from_ms, FORGOTTEN_MAX):
                 pass
 
-        if self._is_queue and self.table.exists:
+        if self._is_queue:
             await self._try(forget)
 
     def _take_gone(self, heads: dict[NamespaceId, NamespaceHead]) -> _Taken:
@@ -481,29 +480,21 @@ class WaitingDriver:
     def saved_seqs(self, name: NamespaceId, first: int, last: int, limit: int) -> list[int] | None:
         """Return `WaitingTable.seqs` for the saved state, or None; any thread may call it."""
         with suppress(OSError):
-            if (table := self._saved_table) is not None and table.exists:
-                return table.seqs(name, first, last, limit)
+            if (table := self._saved_table) is not None:
+                seqs = table.seqs(name, first, last, limit)
+                return seqs if table is self._saved_table else None
         return None
 
-    def to_save(self) -> tuple[TableVersion | None, Callable[[], None], Callable[[], None]]:
-        """Return the version for the group's file, and what to call before and after its write.
-
-        The first call blocks; the second is made on the loop, if both writes have succeeded.
-        """
-        table, version, saved, ids = self.table, self._version, self._saved, self._state.jobs.ids
-        # With a lost table the file names a version that none has, so a restart finds the loss too.
-        unsaved = {} if table.lost else dict(ids.unsaved)
-        finished = [] if table.lost else self.finished.unsaved.copy()
-        is_due = not table.lost and bool(unsaved or finished or version.number > saved)
-
-        def before() -> None:
-            if is_due:
-                table.sync(unsaved.values(), saved, finished, self._parts.clock_ms())
+    def to_save(self) -> tuple[Finished, Callable[[], None]]:
+        """Return the finished ids and slots for a save, and what to call if it succeeds."""
+        ids = self._state.jobs.ids
+        unsaved = dict(ids.unsaved)
+        slots = self.finished.unsaved.copy()
 
         def after() -> None:
             ids.saved(unsaved)
-            del self.finished.unsaved[: len(finished)]
-            if table is self.table:
-                self._saved, self._saved_table = version.number, table
+            del self.finished.unsaved[: len(slots)]
+            self.table.forget_taken()
+            self._saved_table = self.table
 
-        return version if table.exists or is_due else None, before, after
+        return Finished(unsaved.values(), slots, self._parts.clock_ms()), after

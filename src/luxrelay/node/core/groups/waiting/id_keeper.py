@@ -1,4 +1,4 @@
-"""`IdKeeper`: looks up a group's finished ids in its table, and decides how long they stay there.
+"""`IdKeeper`: looks up a group's finished ids in its file, and decides how long they stay there.
 
 An id stays for two windows, and longer only while it is near the timestamp of a message that may
 yet be checked against it. A job that is stuck therefore keeps its own hours at most, and not all
@@ -9,7 +9,7 @@ are then *evicted*, since a group that stood still would lose jobs instead. No r
 a job that could be a copy of an evicted id is delivered as a later attempt, and the relay warns.
 """
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from typing import Final
 
@@ -18,11 +18,11 @@ from luxrelay.bus.seq_ranges import SeqRanges, minus, union, within
 from luxrelay.errors import StoreError
 from luxrelay.node.core.groups.lanes import reading
 from luxrelay.node.core.groups.state import GroupMachine
+from luxrelay.node.core.groups.storage.file import GroupFile
 from luxrelay.node.core.groups.values import TIME_MS_MAX, JobMetadata, PackIds
 from luxrelay.node.core.groups.waiting import id_table
 from luxrelay.node.core.groups.waiting.id_room import IdRoom
 from luxrelay.node.core.groups.waiting.ids import IdAndKey, id_keys
-from luxrelay.node.core.groups.waiting.table import WaitingTable
 from luxrelay.node.core.parts import RelayParts
 
 _CHECKS_MAX: Final = 12
@@ -37,21 +37,25 @@ _HOLES_MAX: Final = 64
 class IdKeeper:
     """Looks up and expires the finished ids of one group.
 
-    It runs on the loop, unless a method blocks. ``table`` returns the group's current table.
+    It runs on the loop, unless a method blocks.
     """
 
     def __init__(
         self,
         parts: RelayParts,
         state: GroupMachine,
-        table: Callable[[], WaitingTable],
+        file: GroupFile,
         room: IdRoom,
     ) -> None:
-        self._parts, self._state, self._table, self._room = parts, state, table, room
+        self._parts = parts
+        self._state = state
+        self._file = file
+        self._room = room
         self._topic = topic_namespace(state.topic)
         self._window_ms = state.jobs.ids.window_ms
         self._share_bytes = room.share_of(self, 0)
         self._checks_left = 0
+        self._tidied_row = file.ids.totals.last_row
         self.unsure_at_ms = 0
         """When a job was last read whose id may have been evicted."""
 
@@ -68,7 +72,7 @@ class IdKeeper:
         keys = id_keys(records, header, per_sender=per_sender)
         # Files of 0.9.0 have hashes of the id alone, which still have to stop their repeats. The
         # second window is for those that peers finish during a rolling upgrade.
-        if header.timestamp < self._stored_without_keys_ms() + 2 * self._window_ms:
+        if header.timestamp < self._file.ids.totals.without_keys_ms + 2 * self._window_ms:
             alone = id_keys(((each[0], None) for each in records), header, per_sender=per_sender)
             finished, _ = self._find(alone, header.timestamp)
             return [old if old in finished else new for old, new in zip(alone, keys, strict=True)]
@@ -83,11 +87,6 @@ class IdKeeper:
         dated = ((*x, max(deleted_ms, store.erasures.key_until_ms(topic, x[1]))) for x in records)
         # No sender's id has a zero character.
         return [(f"{name}\0{ms}" if ms else name, key) for name, key, ms in dated]
-
-    def _stored_without_keys_ms(self) -> int:
-        with suppress(OSError):
-            return self._table().ids.without_keys_ms()
-        return 0
 
     def look_up(self, metadata: JobMetadata) -> JobMetadata:
         """Return the metadata of a message with what the table has of its id."""
@@ -107,11 +106,12 @@ class IdKeeper:
 
     def _find(self, keys: Collection[bytes], sent_ms: int) -> tuple[set[bytes], dict[bytes, int]]:
         with suppress(OSError):  # a repeated job is better than a group that stands still
-            return self._table().ids.look_up(keys, sent_ms, self._window_ms)
+            finished = self._file.ids.finished(keys, sent_ms, self._window_ms)
+            return finished, self._file.table.firsts(keys, sent_ms, self._window_ms)
         return set(), {}
 
     def _is_unsure(self, sent_ms: int) -> bool:
-        evicted_ms = max(self._table().ids.evicted_ms, self._state.jobs.ids.dropped_ms)
+        evicted_ms = max(self._file.ids.totals.evicted_ms, self._state.jobs.ids.dropped_ms)
         if is_unsure := evicted_ms > max(0, sent_ms - self._window_ms):
             self.unsure_at_ms = self._parts.clock_ms()
         return is_unsure
@@ -121,20 +121,25 @@ class IdKeeper:
     @property
     def is_urgent(self) -> bool:
         """Whether `tidy` cannot wait for a check."""
-        ids = self._table().ids
-        return len(ids.unindexed) >= id_table.BATCH_MAX or ids.size_bytes > self._share_bytes
+        ids = self._file.ids
+        # Half a batch, so that old ids leave faster than new ones come.
+        rows = max(ids.unindexed, ids.totals.last_row - self._tidied_row)
+        return 2 * rows >= id_table.BATCH_MAX or ids.totals.size_bytes > self._share_bytes
 
     def check(self) -> bool:
         """Renew the group's share; return whether `tidy` is due at this check for expiry."""
-        self._share_bytes = self._room.share_of(self, self._table().ids.size_bytes)
+        self._share_bytes = self._room.share_of(self, self._file.ids.totals.size_bytes)
         self._checks_left -= 1
         return self._checks_left <= 0
 
     def tidy(self) -> None:
         """Index the latest ids, and delete the old ones and those without room; blocks."""
-        ids, now_ms = self._table().ids, self._parts.clock_ms()
-        self._checks_left = min(_CHECKS_MAX, self._window_ms // _WINDOW_MS_PER_CHECK)
+        ids, now_ms = self._file.ids, self._parts.clock_ms()
         ids.index()
+        if ids.unindexed >= id_table.BATCH_MAX:  # after a start, the index comes first
+            return
+        self._checks_left = min(_CHECKS_MAX, self._window_ms // _WINDOW_MS_PER_CHECK)
+        self._tidied_row = ids.totals.last_row
         # A second window is for the copies that a catch-up brings late. It also runs from the end
         # of a job, since the copies of one that has waited long may wait as long.
         margin_ms = 2 * self._window_ms
@@ -147,7 +152,7 @@ class IdKeeper:
                 needed = [(oldest_ms, before_ms)]
             if ids.expire(minus([(oldest_ms, before_ms)], needed), before_ms):
                 self._checks_left = 0
-        if (excess_bytes := ids.size_bytes - self._share_bytes) > 0:
+        if (excess_bytes := ids.totals.size_bytes - self._share_bytes) > 0:
             ids.evict(excess_bytes + self._share_bytes // _FREED_PART)
 
     def _unchecked_times(self, from_ms: int, now_ms: int) -> Iterator[tuple[int, int]]:
@@ -157,7 +162,8 @@ class IdKeeper:
             # These have not been looked up, or would be found to be copies again after a restart.
             if job.lacks_payload or job.is_void or job.is_copy or (job.pack and job.pack.ids):
                 yield job.message.timestamp, job.message.timestamp
-        while (first_ms := self._table().first_since(from_ms)) is not None and first_ms <= now_ms:
+        table = self._file.table
+        while (first_ms := table.first_since(from_ms)) is not None and first_ms <= now_ms:
             from_ms = first_ms + self._window_ms
             yield first_ms, from_ms
         for head in reading.heads_of(self._parts.store, self._topic):

@@ -4,22 +4,26 @@ from collections.abc import Collection
 
 
 class IdSet:
-    """The keys of ids, each with the timestamps of the messages for which it has run."""
+    """The keys of ids, each with the timestamps of the messages for which it has run.
+
+    Ids enter its hash table only when it is asked, which a relay without members never does.
+    """
 
     def __init__(self) -> None:
         self._times: dict[bytes, tuple[int, ...]] = {}
-
-    def __len__(self) -> int:
-        return len(self._times)
+        self._new: list[tuple[Collection[bytes], int]] = []
 
     def add(self, keys: Collection[bytes], sent_ms: int) -> None:
-        """Add the ids of one message."""
-        known = {key: tuple({*self._times[key], sent_ms}) for key in self._times.keys() & keys}
-        self._times |= dict.fromkeys(keys, (sent_ms,))
-        self._times |= known
+        """Add ids of one message."""
+        self._new.append((keys, sent_ms))
 
     def near(self, keys: Collection[bytes], sent_ms: int, window_ms: int) -> set[bytes]:
         """Return those keys that have run for a message less than a window from a time."""
+        while self._new:
+            new, time_ms = self._new.pop()
+            known = {x: tuple({*self._times[x], time_ms}) for x in self._times.keys() & new}
+            self._times |= dict.fromkeys(new, (time_ms,))
+            self._times |= known
         return {
             key
             for key in self._times.keys() & keys

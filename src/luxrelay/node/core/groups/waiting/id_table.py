@@ -1,235 +1,206 @@
-"""`IdTable`: the part of a group's table that has the ids for which jobs have run.
+"""`IdTable`: the part of a group's file that has the ids for which jobs have run.
 
-A save only appends *runs*: one row with all the ids that a message has finished. Ids are hashes, so
-adding each to an index at once would write a page for each. They enter and leave the index in
-large sorted batches instead, and until then they are looked up in memory.
+A save only appends rows, each with some ids of one message. `IdIndex` finds an id's row, and is
+built from the rows: after a start in batches, and then as they come.
 
-A batch takes several transactions, which keeps the log short and lets saves pass. Each of them may
-be repeated, and the runs change last, so a crash in between loses nothing.
+Each statement here takes or returns many rows as one JSON value, because Python gives up the GIL
+for every row that it passes to SQLite or gets from it.
 """
 
 import json
-from collections.abc import Callable, Collection, Iterable, Sequence
-from contextlib import AbstractContextManager
+import threading
+from collections.abc import Collection, Iterable, Sequence
 from itertools import batched
-from typing import TYPE_CHECKING, Any, Final
+from typing import Final, NamedTuple
 
 from luxrelay.bus import ContentId
 from luxrelay.bus.seq_ranges import SeqRanges
+from luxrelay.node.core.groups.storage.database import Connection, DamagedError, GroupDatabase
 from luxrelay.node.core.groups.values import ID_KEY_BYTES, TIME_MS_MAX, FinishedIds, split_keys
-from luxrelay.node.core.groups.waiting.id_set import IdSet
+from luxrelay.node.core.groups.waiting.id_index import ROWS_MAX, IdIndex
 
-if TYPE_CHECKING:
-    from sqlite3 import Connection
-
-BATCH_MAX: Final = 65_536
-"""Ids that wait for the index, and that leave it together."""
-ID_BYTES: Final = 80
-RUN_BYTES: Final = 96
-"""What an id and a run count as: their rows, with the room that pages leave free."""
-_TRANSACTION_MAX: Final = 2048
-_CONTENT: Final = "substr(?, 1, 16)"
+BATCH_MAX: Final = 8192
+"""The rows that are indexed or deleted in one step."""
+ROW_IDS_MAX: Final = 60
+"""The ids in one row. Four such rows fill a page, and the check of a hit reads little."""
+ID_BYTES: Final = 32
+ROW_BYTES: Final = 96
+"""What an id and a row count as, with the index and the room that pages leave free."""
+_CONTENT_BYTES: Final = 16
 """Half of a content id names a message, which saves a fifth of the room of a plain job."""
-_SCHEMA: Final = (
-    # Only rows of 0.8.0 have a content id.
-    (
-        "CREATE TABLE IF NOT EXISTS ids"
-        " (id_key, sent_ms, content_id, PRIMARY KEY (id_key, sent_ms)) WITHOUT ROWID"
-    ),
-    "DROP INDEX IF EXISTS ids_by_content",
-    "DROP INDEX IF EXISTS ids_by_age",
-    (
-        "CREATE TABLE id_runs"
-        " (run INTEGER PRIMARY KEY AUTOINCREMENT, content_id, sent_ms, saved_ms, keys)"
-    ),
-    "INSERT INTO id_runs SELECT NULL, substr(content_id, 1, 16), sent_ms, sent_ms, id_key FROM ids",
-    "CREATE INDEX id_runs_by_content ON id_runs (content_id)",
-    "CREATE INDEX id_runs_by_age ON id_runs (sent_ms, saved_ms)",
-    (
-        "CREATE TABLE id_state AS SELECT coalesce(max(run), 0) AS last_indexed,"  # noqa: S608
-        f" count(*) * {ID_BYTES + RUN_BYTES} AS size_bytes, 0 AS evicted_ms FROM id_runs"
-    ),
+SCHEMA: Final = (
+    "CREATE TABLE ids (number INTEGER PRIMARY KEY, content_id, sent_ms, saved_ms, keys)",
+    "CREATE INDEX ids_by_content ON ids (content_id)",
+    "CREATE INDEX ids_by_age ON ids (sent_ms, saved_ms)",
 )
-_ADD_WITHOUT_KEYS: Final = (
-    "ALTER TABLE id_state ADD COLUMN without_keys_ms",
-    "UPDATE id_state SET without_keys_ms = (SELECT coalesce(max(sent_ms), 0) FROM id_runs)",
+_FIRST, _SECOND, _THIRD = (f"json_extract(each.value, '$[{at}]')" for at in range(3))
+_INSERT: Final = (
+    f"REPLACE INTO ids SELECT ?3 + each.key, substr(?1, {_FIRST}, {_CONTENT_BYTES}), {_THIRD}, ?4,"  # noqa: S608
+    f" substr(?1, {_FIRST} + {_CONTENT_BYTES}, {_SECOND}) FROM json_each(?2) AS each"
 )
-# One statement takes many ids: their keys as one blob, and a JSON array with a number for each.
-_KEY: Final = f"substr(?1, {ID_KEY_BYTES} * each.key + 1, {ID_KEY_BYTES})"
-_EACH: Final = f"SELECT {_KEY}, each.value FROM json_each(?2) AS each"  # noqa: S608
-_INDEX: Final = f"INSERT OR IGNORE INTO ids (id_key, sent_ms) {_EACH}"
-_UNINDEX: Final = f"DELETE FROM ids WHERE (id_key, sent_ms) IN ({_EACH})"  # noqa: S608
-_NEAR: Final = f"id_key = {_KEY} AND sent_ms > each.value - ?3 AND sent_ms < each.value + ?3"
-_FINISHED: Final = f"SELECT id_key FROM json_each(?2) AS each CROSS JOIN ids WHERE {_NEAR}"  # noqa: S608
-_FIRSTS: Final = (
-    "SELECT id_key, due_ms FROM json_each(?2) AS each CROSS JOIN jobs INDEXED BY by_id"  # noqa: S608
-    f" WHERE taken = 0 AND is_copy = 0 AND {_NEAR}"
+_CONFIRM: Final = (
+    f"SELECT json_group_array({_FIRST}) FROM json_each(?2) AS each"  # noqa: S608
+    f" CROSS JOIN ids ON number = {_SECOND} WHERE abs(sent_ms - ?3) < ?4"
+    f" AND instr(keys, substr(?1, {ID_KEY_BYTES} * {_FIRST} + 1, {ID_KEY_BYTES}))"
 )
-_ANY_WAITS: Final = "SELECT 1 FROM jobs INDEXED BY by_id WHERE id_key IS NOT NULL LIMIT 1"
-_WAKE_COPIES: Final = (
-    "UPDATE jobs SET due_ms = 0, since_ms = sent_ms WHERE id_key = ? AND is_copy = 1 AND due_ms > 0"
-)
-_UNINDEXED: Final = (
-    "SELECT run, sent_ms, keys FROM id_runs WHERE run > (SELECT last_indexed FROM id_state)"
+_COUNT: Final = f"length(keys) / {ID_KEY_BYTES}"
+_NEXT_ROWS: Final = (
+    f"SELECT json_group_array(number), json_group_array({_COUNT}), group_concat(hex(keys), '')"  # noqa: S608
+    " FROM (SELECT number, keys FROM ids WHERE number > ? AND number <= ? ORDER BY number LIMIT ?)"
 )
 _OLDEST: Final = (
-    "SELECT run, sent_ms, keys FROM id_runs INDEXED BY id_runs_by_age"
-    " WHERE sent_ms BETWEEN ? AND ? AND saved_ms <= ?"
-    " AND run <= (SELECT last_indexed FROM id_state) ORDER BY sent_ms"
+    "SELECT json_group_array(json_array(sent_ms, number, count))"  # noqa: S608
+    f" FROM (SELECT sent_ms, number, {_COUNT} AS count FROM ids INDEXED BY ids_by_age"
+    " WHERE sent_ms BETWEEN ? AND ? AND saved_ms <= ? ORDER BY sent_ms LIMIT ?)"
 )
+_DELETE: Final = "DELETE FROM ids WHERE number IN (SELECT value FROM json_each(?))"
 
-type _Run = tuple[int, int, bytes]
-"""Its number, the timestamp of its message, and its keys."""
-type _Use = Callable[[], AbstractContextManager[Connection]]
+
+class IdTotals(NamedTuple):
+    """What a group's file says of all its ids."""
+
+    last_row: int = 0
+    """The highest number that a row has ever had."""
+    size_bytes: int = 0
+    evicted_ms: int = 0
+    """The latest timestamp of an id that was deleted for lack of room."""
+    without_keys_ms: int = 0
+    """The latest timestamp of an id that was hashed without its record key."""
+
+
+class _Row(NamedTuple):
+    sent_ms: int
+    number: int
+    ids: int
 
 
 class IdTable:
-    """Stores, in a group's table, the ids for which jobs have run.
+    """Stores the ids for which jobs have run. Its methods block, and raise `OSError`."""
 
-    Its methods block and raise `OSError`; only one at a time may `index`, `expire` or `evict`.
+    def __init__(self, database: GroupDatabase, totals: IdTotals) -> None:
+        self._database = database
+        self.totals = totals
+        """Whoever changes it has locked the file."""
+        self._index = IdIndex(database.path.parent)
+        self._indexed = 0
+        """The number up to which the index has the rows."""
+        self._index_lock = threading.RLock()
 
-    Args:
-        exists: Returns whether the table has a file.
-        using: Locks the table.
-        changing: Does that for a transaction.
-    """
-
-    def __init__(self, exists: Callable[[], bool], using: _Use, changing: _Use) -> None:
-        self._exists, self._using, self._changing = exists, using, changing
-        self.unindexed = IdSet()
-        self.size_bytes = 0
-        self.evicted_ms = 0
-        """The latest timestamp of an id that was deleted for lack of room."""
-
-    def open(self, database: Connection) -> None:
-        """Begin, in the table's first transaction."""
-        columns = [row[1] for row in database.execute("PRAGMA table_info(id_state)")]
-        if not columns:
-            for statement in _SCHEMA:
-                database.execute(statement)
-        if "without_keys_ms" not in columns:
-            for statement in _ADD_WITHOUT_KEYS:
-                database.execute(statement)
-        self._read_unindexed(database)
-        self._account(database, 0)
-
-    def _read_unindexed(self, database: Connection) -> None:
-        unindexed = IdSet()
-        for _, sent_ms, keys in database.execute(_UNINDEXED):
-            unindexed.add(split_keys(keys), sent_ms)
-        self.unindexed = unindexed
-
-    def _account(self, database: Connection, added_bytes: int, evicted_ms: int = 0) -> None:
-        update = "UPDATE id_state SET size_bytes = size_bytes + ?, evicted_ms = max(evicted_ms, ?)"
-        if added_bytes or evicted_ms:
-            database.execute(update, (added_bytes, evicted_ms))
-        query = "SELECT size_bytes, evicted_ms FROM id_state"
-        self.size_bytes, self.evicted_ms = database.execute(query).fetchone()
-
-    def add(self, database: Connection, finished: Iterable[FinishedIds], now_ms: int) -> None:
-        """Add ids in the transaction of a save, and make their waiting copies due."""
-        runs: dict[tuple[ContentId, int], list[bytes]] = {}
+    def add(self, connection: Connection, finished: Iterable[FinishedIds], now_ms: int) -> IdTotals:
+        """Add ids in the transaction of a save; return what `totals` is once that is committed."""
+        messages: dict[tuple[ContentId, int], list[bytes]] = {}
         for content_id, sent_ms, keys in finished:
-            runs.setdefault((content_id, sent_ms), []).extend(keys)
-        rows = [(*message, now_ms, b"".join(keys)) for message, keys in runs.items()]
-        database.executemany(f"INSERT INTO id_runs VALUES (NULL, {_CONTENT}, ?, ?, ?)", rows)  # noqa: S608
-        self._account(database, sum(_bytes_of(row[-1]) for row in rows))
-        if rows and database.execute(_ANY_WAITS).fetchall():
-            database.executemany(_WAKE_COPIES, ((x,) for keys in runs.values() for x in keys))
-        for (_, sent_ms), keys in runs.items():
-            self.unindexed.add(keys, sent_ms)
+            messages.setdefault((content_id, sent_ms), []).extend(keys)
+        data = bytearray()
+        rows = []
+        for (content_id, sent_ms), keys in messages.items():
+            for some in batched(keys, ROW_IDS_MAX, strict=False):
+                rows.append((len(data) + 1, ID_KEY_BYTES * len(some), sent_ms))
+                data += content_id[:_CONTENT_BYTES] + b"".join(some)
+        totals = self.totals
+        if rows:
+            connection.execute(_INSERT, (data, json.dumps(rows), totals.last_row + 1, now_ms))
+        added_bytes = ROW_BYTES * len(rows) + ID_BYTES * sum(map(len, messages.values()))
+        return totals._replace(
+            last_row=totals.last_row + len(rows), size_bytes=totals.size_bytes + added_bytes
+        )
 
     # Questions.
 
-    def look_up(
-        self, keys: Collection[bytes], sent_ms: int, window_ms: int
-    ) -> tuple[set[bytes], dict[bytes, int]]:
-        """Return which ids of a message have run, and when the firsts among the rows are due."""
-        if not self._exists():
-            return set(), {}
-        values = b"".join(keys), json.dumps([sent_ms] * len(keys)), window_ms
-        with self._using() as database:
-            finished = self.unindexed.near(keys, sent_ms, window_ms)
-            finished.update(key for (key,) in database.execute(_FINISHED, values))
-            waits = database.execute(_ANY_WAITS).fetchall()
-            return finished, dict(database.execute(_FIRSTS, values)) if waits else {}
+    def finished(self, keys: Collection[bytes], sent_ms: int, window_ms: int) -> set[bytes]:
+        """Return which ids have run for a message that is less than a window from a time."""
+        if not self.totals.size_bytes:
+            return set()
+        joined = b"".join(keys)
+        with self._index_lock:
+            while self.unindexed:
+                self.index()
+            candidates = self._index.candidates(joined)
+        if not candidates:
+            return set()
+        values = joined, json.dumps(candidates), sent_ms, window_ms
+        ((positions,),) = self._database.select(_CONFIRM, *values)
+        return set(map(list(keys).__getitem__, json.loads(positions)))
 
     def of_message(self, content_id: ContentId) -> list[FinishedIds]:
         """Return the ids for which a message, or its records, have run."""
-        query = f"SELECT sent_ms, keys FROM id_runs WHERE content_id = {_CONTENT}"  # noqa: S608
-        rows = self._select(query, content_id)
+        if not self.totals.size_bytes:
+            return []
+        query = "SELECT sent_ms, keys FROM ids WHERE content_id = ?"
+        rows = self._database.select(query, content_id[:_CONTENT_BYTES])
         return [FinishedIds(content_id, sent_ms, split_keys(keys)) for sent_ms, keys in rows]
-
-    def without_keys_ms(self) -> int:
-        """Return the latest timestamp of an id that was hashed without its record key, or 0."""
-        found = self._select("SELECT without_keys_ms FROM id_state")
-        return found[0][0] if found else 0
 
     def oldest_ms(self) -> int | None:
         """Return the lowest timestamp of an id."""
-        found = self._select("SELECT sent_ms FROM id_runs ORDER BY sent_ms LIMIT 1")
-        return found[0][0] if found else None
-
-    def _select(self, query: str, *values: object) -> list[Any]:
-        if not self._exists():
-            return []
-        with self._using() as database:
-            return database.execute(query, values).fetchall()
+        if not self.totals.size_bytes:
+            return None
+        found: int | None = self._database.select("SELECT min(sent_ms) FROM ids")[0][0]
+        return found
 
     # Batches.
 
+    @property
+    def unindexed(self) -> int:
+        """At least the number of rows that `index` has yet to read."""
+        return self.totals.last_row - self._indexed
+
     def index(self) -> None:
-        """Move the ids that are in memory to the index."""
-        if runs := self._select(_UNINDEXED):
-            self._for_each_id(_INDEX, runs)
-            with self._changing() as database:
-                database.execute("UPDATE id_state SET last_indexed = ?", [max(runs)[0]])
-                self._read_unindexed(database)
+        """Add the next batch of rows to the index."""
+        with self._index_lock:
+            last = min(self.totals.last_row, self._indexed + ROWS_MAX)
+            if last == self._indexed:
+                return
+            with self._database.using() as connection:
+                found = connection.execute(_NEXT_ROWS, (self._indexed, last, BATCH_MAX)).fetchone()
+                rows, counts = map(json.loads, found[:2])
+                keys = bytes.fromhex(found[2] or "")
+                if not all(counts) or len(keys) != ID_KEY_BYTES * sum(counts):
+                    raise DamagedError(0, "a row of ids is damaged", str(self._database.path))
+            if rows:
+                self._index.add(rows, counts, keys)
+            self._indexed = max(rows) if len(rows) == BATCH_MAX else last
 
     def expire(self, times: SeqRanges, saved_ms: int) -> bool:
         """Delete ids of some timestamps that were saved by a time; return whether more are left."""
-        most_bytes = 2 * BATCH_MAX * ID_BYTES  # so that they leave faster than they come
-        runs = self._oldest(times, saved_ms, most_bytes)
-        return self._delete(runs) >= most_bytes
+        rows = self._oldest(times, saved_ms)
+        self._delete(rows)
+        return len(rows) == BATCH_MAX
 
     def evict(self, size_bytes: int) -> None:
         """Delete the oldest ids, up to a batch, to free so many bytes."""
-        most_bytes = min(size_bytes, BATCH_MAX * ID_BYTES)
-        if runs := self._oldest([(0, TIME_MS_MAX)], TIME_MS_MAX, most_bytes):
-            with self._changing() as database:  # first, so that no look-up misses them unawares
-                self._account(database, 0, evicted_ms=runs[-1][1])
-            self._delete(runs)
+        rows = []
+        for row in self._oldest([(0, TIME_MS_MAX)], TIME_MS_MAX):
+            if size_bytes > 0:
+                rows.append(row)
+                size_bytes -= _bytes_of(row)
+        if rows:
+            self._delete(rows, evicted_ms=rows[-1].sent_ms)
+            return
+        with self._database.lock:  # or a wrong total would have this called for ever
+            if not self._database.select("SELECT 1 FROM ids LIMIT 1"):
+                self.totals = self.totals._replace(size_bytes=0)
 
-    def _oldest(self, times: SeqRanges, saved_ms: int, size_bytes: int) -> list[_Run]:
-        runs: list[_Run] = []
-        with self._using() as database:
-            for span in times:
-                cursor = database.execute(_OLDEST, (*span, saved_ms))
-                while size_bytes > 0 and (run := cursor.fetchone()):
-                    runs.append(run)
-                    size_bytes -= _bytes_of(run[2])
-                cursor.close()
-        return runs
+    def _oldest(self, times: SeqRanges, saved_ms: int) -> list[_Row]:
+        rows: list[_Row] = []
+        for span in times:
+            if len(rows) < BATCH_MAX:
+                ((found,),) = self._database.select(_OLDEST, *span, saved_ms, BATCH_MAX - len(rows))
+                rows += map(_Row._make, json.loads(found))
+        return sorted(rows)
 
-    def _delete(self, runs: Sequence[_Run]) -> int:
-        if size_bytes := sum(_bytes_of(keys) for _, _, keys in runs):
-            self._for_each_id(_UNINDEX, runs)
-            with self._changing() as database:
-                database.executemany("DELETE FROM id_runs WHERE run = ?", (x[:1] for x in runs))
-                self._account(database, -size_bytes)
-        return size_bytes
-
-    def _for_each_id(self, statement: str, runs: Iterable[_Run]) -> None:
-        keys, times = list[bytes](), list[int]()
-        for _, sent_ms, joined in runs:
-            keys += (own := split_keys(joined))
-            times += [sent_ms] * len(own)
-        order = sorted(range(len(keys)), key=keys.__getitem__)
-        for some in batched(order, _TRANSACTION_MAX, strict=False):
-            values = b"".join([keys[at] for at in some]), json.dumps([times[at] for at in some])
-            with self._changing() as database:
-                database.execute(statement, values)
+    def _delete(self, rows: Sequence[_Row], evicted_ms: int = 0) -> None:
+        if not rows:
+            return
+        numbers = json.dumps([row.number for row in rows])
+        with self._index_lock:
+            with self._database.lock:
+                self._database.change(lambda x: x.execute(_DELETE, [numbers]))
+                self.totals = self.totals._replace(
+                    size_bytes=self.totals.size_bytes - sum(map(_bytes_of, rows)),
+                    evicted_ms=max(self.totals.evicted_ms, evicted_ms),
+                )
+            self._index.remove((x.number, x.ids) for x in rows if x.number <= self._indexed)
 
 
-def _bytes_of(keys: bytes) -> int:
-    return RUN_BYTES + ID_BYTES * len(keys) // ID_KEY_BYTES
+def _bytes_of(row: _Row) -> int:
+    return ROW_BYTES + ID_BYTES * row.ids

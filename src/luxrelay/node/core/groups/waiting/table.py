@@ -1,45 +1,30 @@
-"""`WaitingTable`: a group's waiting jobs, finished ids and slots, in SQLite beside its file.
+"""`WaitingTable`: the part of a group's file that has its waiting jobs and finished slots.
 
-The group's file names a *version* of the table, and the two are synced one after the other, the
-table first. A row therefore records in which version it was added and in which it was taken, and
-opening undoes what is later than the file. A taken row is deleted once a saved file is past it.
-
-A table that is missing, damaged or does not have the file's version is *lost*. The file has the
-span of each lane's rows, and the group then reads those spans again: that repeats jobs and skips
-none. The keys of a row count only while that row does. A group creates its table only when it has
-something to put there.
+A change of its rows becomes durable with the next save, together with the lanes that account for
+it. Each lane knows the span of its rows. If the file is damaged, the group reads those spans again:
+that repeats jobs and skips none.
 """
 
-import errno
 import json
-import os
-import sqlite3
-import threading
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
-from pathlib import Path
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
-from luxrelay.base.os import fs
-from luxrelay.base.os.files import make_folder, sync_folder
-from luxrelay.base.os.system import open_file
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus.constants import MAX_U64, NAMESPACE_BYTES
 from luxrelay.bus.seq_ranges import SeqRanges, union
 from luxrelay.node.core.groups.keys import index
-from luxrelay.node.core.groups.storage.saved_jobs import pack_json, pack_of
+from luxrelay.node.core.groups.storage.database import Change, Connection, GroupDatabase
+from luxrelay.node.core.groups.storage.saved_jobs import ERROR_MARK, pack_json, pack_of
 from luxrelay.node.core.groups.values import (
+    ID_KEY_BYTES,
     NEVER_MS,
     FinishedIds,
     FinishedMessage,
     Slot,
-    TableVersion,
     WaitingRow,
 )
-from luxrelay.node.core.groups.waiting.id_table import IdTable
 
-CACHE_KIB: Final = 1024
-"""All that a table keeps in memory, however many rows it has."""
 FINISHED_MAX: Final = 4 * 1024 * 1024
 """The earliest finished slots that are remembered: a peer that returns after an absence offers its
 jobs again from where it stopped."""
@@ -47,39 +32,50 @@ LATEST_FINISHED_MAX: Final = 256 * 1024
 """The latest ones that are remembered too, because the other peers may still have their jobs."""
 DROPPED_LANES_MAX: Final = 16_384
 """Lanes whose dropped slots have a span; beyond it, one span covers all slots of all lanes."""
-_LOG_BYTES_MAX: Final = 8 * 1024 * 1024
-_SCHEMA: Final = (
-    "CREATE TABLE version (identity, newest, oldest, syncs)",
+SCHEMA: Final = (
     (
-        "CREATE TABLE jobs (slot, content_id, due_ms, since_ms, attempts, suspect, reason, error,"
-        " id_key, sent_ms, is_copy, added, taken)"
+        "CREATE TABLE jobs (number INTEGER PRIMARY KEY, slot, content_id, due_ms, since_ms,"
+        " attempts, suspect, reason, id_key, sent_ms, is_copy, records, pack)"
     ),
     "CREATE INDEX by_slot ON jobs (slot)",
-    "CREATE INDEX by_due ON jobs (due_ms) WHERE taken = 0",
-    "CREATE INDEX by_age ON jobs (since_ms) WHERE taken = 0 AND since_ms > 0",
-    "CREATE INDEX by_id ON jobs (id_key, is_copy) WHERE id_key IS NOT NULL",
-    "CREATE INDEX by_taken ON jobs (taken) WHERE taken > 0",
+    "CREATE INDEX by_due ON jobs (due_ms)",
+    "CREATE INDEX by_age ON jobs (since_ms) WHERE since_ms > 0",
+    "CREATE INDEX firsts_by_id ON jobs (id_key) WHERE id_key IS NOT NULL AND is_copy = 0",
+    "CREATE INDEX copies_by_id ON jobs (id_key) WHERE is_copy = 1",
+    # The texts of a job or a pack lie apart, so that an erasure can write all their pages again.
+    "CREATE TABLE errors (job INTEGER PRIMARY KEY, error, pack)",
+    (
+        "CREATE TRIGGER errors_go AFTER DELETE ON jobs"
+        " BEGIN DELETE FROM errors WHERE job = old.number; END"
+    ),
+    *index.SCHEMA,
     # The rowids are in the order of arrival.
     "CREATE TABLE finished (slot, content_id, at_ms, UNIQUE (slot, content_id))",
+    # The span of each lane's finished slots that found no room; an empty lane stands for all.
+    "CREATE TABLE dropped (lane PRIMARY KEY, low, high, at_ms) WITHOUT ROWID",
 )
-_PACK_COLUMNS: Final = (
-    "ALTER TABLE jobs ADD COLUMN pack",
-    "ALTER TABLE jobs ADD COLUMN records DEFAULT 1",
+_COLUMNS: Final = (
+    "slot, content_id, due_ms, since_ms, attempts, suspect, reason, coalesce(error, ''),"
+    " coalesce(errors.pack, jobs.pack)"
 )
-"""The state of a pack as JSON, and its unfinished records; a table without them gets them."""
-_DROPPED_SCHEMA: Final = (
-    "CREATE TABLE IF NOT EXISTS dropped (lane PRIMARY KEY, low, high, at_ms) WITHOUT ROWID"
+_ROWS: Final = f"SELECT {_COLUMNS} FROM jobs LEFT JOIN errors ON job = number WHERE "  # noqa: S608
+_WITH_ERRORS: Final = f"SELECT job, {_COLUMNS} FROM errors CROSS JOIN jobs ON number = job"  # noqa: S608
+_SLOTS: Final = "SELECT slot FROM jobs WHERE slot BETWEEN ? AND ? ORDER BY slot "
+# These two take the keys of ids as one blob, and the position of each in a JSON array.
+_ID_KEY: Final = f"substr(?1, each.value, {ID_KEY_BYTES})"
+_FIRSTS: Final = (
+    f"SELECT id_key, due_ms FROM json_each(?2) AS each CROSS JOIN jobs ON id_key = {_ID_KEY}"  # noqa: S608
+    " WHERE is_copy = 0 AND abs(sent_ms - ?3) < ?4"
 )
-"""The span of each lane's finished slots that found no room; an empty lane stands for all."""
-_ROWS: Final = (
-    "SELECT slot, content_id, due_ms, since_ms, attempts, suspect, reason, error, pack FROM jobs"
-    " WHERE taken = 0 AND "
+_WAKE_COPIES: Final = (
+    "UPDATE jobs SET due_ms = 0, since_ms = sent_ms WHERE is_copy = 1 AND +due_ms > 0"  # noqa: S608
+    f" AND id_key IN (SELECT {_ID_KEY} FROM json_each(?2) AS each)"
 )
-_WITH_ERRORS: Final = (
-    "SELECT rowid, slot, content_id, due_ms, since_ms, attempts, suspect, reason, error, pack"
-    " FROM jobs WHERE error != '' OR instr(pack, '\"dead\"')"
+_SUMMARY: Final = (
+    "SELECT (SELECT min(due_ms) FROM jobs),"
+    " EXISTS (SELECT 1 FROM jobs INDEXED BY firsts_by_id WHERE id_key IS NOT NULL AND is_copy = 0),"
+    " EXISTS (SELECT 1 FROM jobs INDEXED BY copies_by_id WHERE is_copy = 1)"
 )
-_SLOTS: Final = "SELECT slot FROM jobs WHERE taken = 0 AND slot BETWEEN ? AND ? ORDER BY slot "
 _SURPLUS: Final = (
     " FROM finished WHERE rowid"
     " BETWEEN (SELECT min(rowid) FROM finished) + ? AND (SELECT max(rowid) FROM finished) - ?"
@@ -91,55 +87,74 @@ _WIDEN_DROPPED: Final = (
 
 
 class WaitingTable:
-    """Stores a group's waiting jobs, finished ids and finished slots in SQLite.
+    """Stores a group's waiting jobs and finished slots; it is empty until `load` is called.
 
     Any thread may call its methods. They block, and raise `OSError`.
-
-    Args:
-        path: Its file.
-        version: What the group's file names.
-        exists: False for a table that is yet to be created.
     """
 
-    def __init__(self, path: Path, version: TableVersion, *, exists: bool) -> None:
-        self.path, self._version, self.exists = path, version, exists
-        self._lock = threading.Lock()
-        self._database: sqlite3.Connection | None = None
-        self.lost = False
-        """It is of no further use, and the group needs a new one."""
-        self.next_due_ms: int | None = 0 if exists else None
-        """When the first row is due; None without one, and 0 until the table is opened."""
-        self.ids = IdTable(lambda: self.exists, self._using, self._changing)
+    def __init__(self, database: GroupDatabase) -> None:
+        self._database = database
+        self.next_due_ms: int | None = None
+        """When the first row is due; None without one."""
+        self._has_firsts = False
+        self._has_copies = False
+        self._has_finished = False
+        self.has_errors = False
+        """Whether an error text was written since the last erasure."""
+        self._taken: set[bytes] = set()
+        """The slots whose rows the last save still had."""
+
+    def load(self) -> None:
+        """Learn what the file has, so that questions about what it lacks need not open it."""
+        with self._database.using() as connection:
+            self._summarize(connection)
+            self._has_finished = any(connection.execute("SELECT 1 FROM finished LIMIT 1"))
+
+    def _summarize(self, connection: Connection) -> None:
+        self.next_due_ms, self._has_firsts, self._has_copies = _summary(connection)
+
+    @property
+    def has_rows(self) -> bool:
+        """Whether any job waits here."""
+        return self.next_due_ms is not None
+
+    def _select(self, query: str, *values: object) -> list[Any]:
+        return self._database.select(query, *values) if self.has_rows else []
+
+    def _change[Result](self, change: Change[Result]) -> Result:
+        # The summary is taken only here, since a change that is applied again has an outdated one.
+        with self._database.lock:
+            result, summary = self._database.change(lambda x: (change(x), _summary(x)))
+            self.next_due_ms, self._has_firsts, self._has_copies = summary
+        return result
 
     # Waiting jobs.
 
-    def add(self, rows: Iterable[WaitingRow], number: int) -> None:
-        """Add rows in a new version."""
-        insert = "INSERT INTO jobs VALUES (?,?,?,?,?,?,?,?,?,?,?,?,?,?,?)"
-        with self._changing() as database:
-            for row in rows:
-                cursor = database.execute(insert, _values(row, number))
-                if row.keys:
-                    index.add(database, cursor.lastrowid, row.keys)
-            database.execute("UPDATE version SET newest = ?", [number])
+    def add(self, rows: Sequence[WaitingRow]) -> None:
+        """Add rows."""
+        self._change(lambda connection: self.insert(connection, rows))
 
-    def clear_errors(self, cleared: Callable[[WaitingRow], WaitingRow]) -> None:
-        """Rewrite the error texts of all rows, and empty the log that has their old values."""
-        if not self.exists or self.lost:
-            return
-        with self._changing(durable=True) as database:
-            for rowid, *values in database.execute(_WITH_ERRORS).fetchall():
-                if (row := cleared(before := _row(values))) != before:
-                    pack = row.pack and json.dumps(pack_json(row.pack))
-                    change = "UPDATE jobs SET error = ?, pack = ? WHERE rowid = ?"
-                    database.execute(change, (row.error, pack, rowid))
-        with self._using() as database:
-            database.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+    def insert(self, connection: Connection, rows: Sequence[WaitingRow]) -> None:
+        """Add rows in a transaction that the caller has."""
+        insert = "INSERT INTO jobs VALUES (NULL,?,?,?,?,?,?,?,?,?,?,?,?)"
+        for row in rows:
+            pack = row.pack and json.dumps(pack_json(row.pack))
+            has_errors = bool(row.error) or ERROR_MARK in (pack or "")
+            values = *_values(row), "" if pack and has_errors else pack
+            number = connection.execute(insert, values).lastrowid
+            if has_errors:
+                self.has_errors = True
+                connection.execute("INSERT INTO errors VALUES (?, ?, ?)", (number, row.error, pack))
+            if row.keys:
+                index.add(connection, number, row.keys)
 
     def due(self, now_ms: int, limit: int) -> list[Slot]:
         """Return the slots of the rows that are due first."""
-        query = "SELECT slot FROM jobs WHERE taken = 0 AND due_ms <= ? ORDER BY due_ms LIMIT ?"
-        return list(dict.fromkeys(_slot(key) for (key,) in self._select(query, now_ms, limit)))
+        query = "SELECT slot FROM jobs WHERE due_ms <= ? ORDER BY due_ms LIMIT ?"
+        with self._database.using() as connection:
+            if not (found := connection.execute(query, (now_ms, limit)).fetchall()):
+                self._summarize(connection)  # a save that woke copies has failed
+        return list(dict.fromkeys(_slot(key) for (key,) in found))
 
     def slots(self, lane: NamespaceId, ranges: SeqRanges, limit: int) -> list[Slot]:
         """Return the lowest slots in some ranges that have rows."""
@@ -151,37 +166,55 @@ class WaitingTable:
         return list(map(_slot, dict.fromkeys(keys)))
 
     def take(
-        self, slots: Collection[Slot], number: int
+        self, slots: Collection[Slot]
     ) -> tuple[list[WaitingRow], dict[NamespaceId, tuple[int, int]]]:
-        """Remove the rows of slots in a new version; return them, and their lanes' new spans."""
-        rows, spans, keys = list[WaitingRow](), {}, list(map(_key, slots))
-        with self._changing() as database:
+        """Remove the rows of slots; return them, and their lanes' new spans."""
+        keys = list(map(_key, slots))
+
+        def delete(
+            connection: Connection,
+        ) -> tuple[list[WaitingRow], dict[NamespaceId, tuple[int, int]]]:
+            rows: list[WaitingRow] = []
             for key in keys:
-                found = list(map(_row, database.execute(_ROWS + "slot = ?", [key])))
-                if entries := index.of_slot(database, key):
+                found = list(map(row_of, connection.execute(_ROWS + "slot = ?", [key])))
+                if entries := index.of_slot(connection, key):
                     found[0] = found[0]._replace(keys=entries)
                 rows += found
-            update = "UPDATE jobs SET taken = ? WHERE taken = 0 AND slot = ?"
-            database.executemany(update, ((number, key) for key in keys))
-            database.execute("UPDATE version SET newest = ?", [number])
-            for lane in {lane for lane, _ in slots}:
-                bounds = _key((lane, 0)), _key((lane, MAX_U64))
-                first = database.execute(_SLOTS + "LIMIT 1", bounds).fetchone()
-                last = database.execute(_SLOTS + "DESC LIMIT 1", bounds).fetchone()
-                spans[lane] = (_slot(first[0])[1], _slot(last[0])[1]) if first else (0, 0)
-        return rows, spans
+            connection.executemany("DELETE FROM jobs WHERE slot = ?", zip(keys))
+            self._taken.update(keys)
+            return rows, {lane: _span(connection, lane) for lane in {x for x, _ in slots}}
+
+        return self._change(delete)
 
     def seqs(self, lane: NamespaceId, first: int, last: int, limit: int) -> list[int]:
-        """Return the lowest sequences of a range that have a row, now or in the saved version."""
+        """Return the lowest sequences of a range that have a row, now or in the last save."""
         query = "SELECT DISTINCT slot FROM jobs WHERE slot BETWEEN ? AND ? ORDER BY slot LIMIT ?"
-        found = self._select(query, _key((lane, first)), _key((lane, last)), limit)
-        return [_slot(key)[1] for (key,) in found]
+        low, high = _key((lane, first)), _key((lane, last))
+        with self._database.using() as connection:
+            keys = {key for (key,) in connection.execute(query, (low, high, limit))}
+            keys.update(key for key in self._taken if low <= key <= high)
+        return [_slot(key)[1] for key in sorted(keys)[:limit]]
+
+    def forget_taken(self) -> None:
+        """Learn that the removals are saved; it does not block."""
+        self._taken = set()
+
+    def count(self, lane: NamespaceId) -> int:
+        """Return how many rows a lane has."""
+        query = "SELECT count(*) FROM jobs WHERE slot BETWEEN ? AND ?"
+        return sum(x for (x,) in self._select(query, _key((lane, 0)), _key((lane, MAX_U64))))
+
+    def firsts(self, keys: Collection[bytes], sent_ms: int, window_ms: int) -> dict[bytes, int]:
+        """Return when the rows are due that will run for some ids of a message."""
+        if not self._has_firsts:
+            return {}
+        return dict(self._select(_FIRSTS, *_joined(keys), sent_ms, window_ms))
 
     def failed(self, after: Slot, limit: int) -> list[WaitingRow]:
         """Return the lowest rows above a slot that are packs or have failed, up to a weight."""
-        query = _ROWS + "slot > ? AND (attempts > 0 OR pack IS NOT NULL) ORDER BY slot LIMIT ?"
+        query = _ROWS + "slot > ? AND (attempts > 0 OR jobs.pack IS NOT NULL) ORDER BY slot LIMIT ?"
         rows = []
-        for row in map(_row, self._select(query, _key(after), limit)):
+        for row in map(row_of, self._select(query, _key(after), limit)):
             rows.append(row)
             if (limit := limit - max(1, row.failed)) <= 0:
                 break
@@ -189,7 +222,7 @@ class WaitingTable:
 
     def rows(self, slot: Slot) -> list[WaitingRow]:
         """Return the rows of a slot."""
-        return list(map(_row, self._select(_ROWS + "slot = ?", _key(slot))))
+        return list(map(row_of, self._select(_ROWS + "slot = ?", _key(slot))))
 
     def oldest_due(self, now_ms: int) -> WaitingRow | None:
         """Return the row with the lowest ``since_ms`` among those that are due."""
@@ -197,22 +230,22 @@ class WaitingTable:
             return None
         query = "since_ms > 0 AND since_ms <= ?1 AND +due_ms <= ?1 ORDER BY since_ms LIMIT 1"
         found = self._select(_ROWS + query, now_ms)
-        return _row(found[0]) if found else None
+        return row_of(found[0]) if found else None
 
     def first_since(self, time_ms: int) -> int | None:
         """Return the lowest ``since_ms`` of a row from a time on."""
-        query = "SELECT since_ms FROM jobs WHERE taken = 0 AND since_ms > 0 AND since_ms >= ?"
+        query = "SELECT since_ms FROM jobs WHERE since_ms > 0 AND since_ms >= ?"
         found = self._select(query + " ORDER BY since_ms LIMIT 1", time_ms)
         return found[0][0] if found else None
 
     def count_delayed(self, now_ms: int) -> int:
         """Return how many jobs are not due; a row never read has its delay in ``since_ms``."""
-        query = "SELECT sum(records) FROM jobs WHERE taken = 0 AND max(due_ms, since_ms) > ?"
+        query = "SELECT sum(records) FROM jobs WHERE max(due_ms, since_ms) > ?"
         return sum(count or 0 for (count,) in self._select(query + " AND reason = ''", now_ms))
 
     def count_further_records(self) -> int:
         """Return how many records the rows have beyond one each."""
-        query = "SELECT sum(records - 1) FROM jobs WHERE taken = 0 AND pack IS NOT NULL"
+        query = "SELECT sum(records - 1) FROM jobs WHERE pack IS NOT NULL"
         return sum(count or 0 for (count,) in self._select(query))
 
     # Keys.
@@ -221,16 +254,14 @@ class WaitingTable:
         self, questions: Mapping[bytes, bytes], ahead: int, now_ms: int
     ) -> tuple[dict[bytes, bytes], bool]:
         """Return `index.follow`, and whether the table has any keys."""
-        if not self.exists:
+        if not self.has_rows:
             return {}, False
-        with self._changing() as database:
-            return index.follow(database, questions, ahead, now_ms), index.has_any(database)
+        return self._change(lambda x: (index.follow(x, questions, ahead, now_ms), index.has_any(x)))
 
     def wake_keys(self) -> None:
         """Do as `index.wake_firsts` does."""
-        if self.exists:
-            with self._changing() as database:
-                index.wake_firsts(database)
+        if self.has_rows:
+            self._change(index.wake_firsts)
 
     # Finished slots.
 
@@ -246,166 +277,92 @@ class WaitingTable:
         for first, last in ranges:
             if len(found) < limit:
                 bounds = _key((lane, first)), _key((lane, last))
-                for key, content_id in self._select(query, *bounds, limit - len(found)):
+                for key, content_id in self._select_finished(query, *bounds, limit - len(found)):
                     found.setdefault(_slot(key)[1], []).append(content_id)
         return found
 
     def dropped(self, lane: NamespaceId) -> SeqRanges:
         """Return where slots were dropped for lack of room, and would not be forgotten yet."""
-        found = self._select("SELECT low, high FROM dropped WHERE lane IN (?, x'')", lane)
+        found = self._select_finished("SELECT low, high FROM dropped WHERE lane IN (?, x'')", lane)
         return union((int.from_bytes(low), int.from_bytes(high)) for low, high in found)
 
     def forget_finished(self, before_ms: int, limit: int) -> int:
         """Delete some slots that were finished before a time; return how many."""
-        oldest = self._select("SELECT rowid, at_ms FROM finished ORDER BY rowid LIMIT 1")
+        oldest = self._select_finished("SELECT rowid, at_ms FROM finished ORDER BY rowid LIMIT 1")
         if not oldest or oldest[0][1] >= before_ms:
             return 0
         query = "DELETE FROM finished WHERE rowid < ? AND at_ms < ?"
-        with self._changing() as database:
-            database.execute("DELETE FROM dropped WHERE at_ms < ?", [before_ms])
-            return database.execute(query, (oldest[0][0] + limit, before_ms)).rowcount
 
-    # Its file.
+        def delete(connection: Connection) -> int:
+            connection.execute("DELETE FROM dropped WHERE at_ms < ?", [before_ms])
+            return connection.execute(query, (oldest[0][0] + limit, before_ms)).rowcount
 
-    def sync(
-        self,
-        ids: Iterable[FinishedIds],
-        saved: int,
-        finished: Sequence[FinishedMessage] = (),
-        now_ms: int = 0,
+        return self._database.change(delete)
+
+    def _select_finished(self, query: str, *values: object) -> list[Any]:
+        return self._database.select(query, *values) if self._has_finished else []
+
+    # In the transaction of a save.
+
+    def add_finished(
+        self, connection: Connection, finished: Sequence[FinishedMessage], now_ms: int
     ) -> None:
-        """Add finished ids and slots, and make all versions durable; the file has ``saved``."""
-        with self._changing(durable=True) as database:
-            if finished:
-                slots = ((_key(x[:2]), x.content_id, now_ms) for x in finished)
-                database.executemany("INSERT OR IGNORE INTO finished VALUES (?, ?, ?)", slots)
-                _drop_finished(database, now_ms)
-            self.ids.add(database, ids, now_ms)
-            database.execute("DELETE FROM jobs WHERE taken > 0 AND taken <= ?", [saved])
-            # The counter changes a page, without which a commit would sync nothing.
-            database.execute("UPDATE version SET oldest = ?, syncs = syncs + 1", [saved])
+        """Add finished slots."""
+        if finished:
+            self._has_finished = True
+            slots = ((_key(x[:2]), x.content_id, now_ms) for x in finished)
+            connection.executemany("INSERT OR IGNORE INTO finished VALUES (?, ?, ?)", slots)
+            _drop_finished(connection, now_ms)
 
-    def close(self) -> None:
-        """End its use."""
-        with self._lock:
-            self.lost, database, self._database = True, self._database, None
-            if database is not None:
-                with suppress(sqlite3.Error):  # what was synced is in its log
-                    database.close()
+    def wake_copies(self, connection: Connection, finished: Collection[FinishedIds]) -> None:
+        """Make the rows due that are copies of jobs which have run."""
+        if finished and self._has_copies:
+            connection.execute(_WAKE_COPIES, _joined([x for ids in finished for x in ids.keys]))
+            self._summarize(connection)
 
-    def remove(self) -> None:
-        """Close it, and delete its files."""
-        self.close()
-        self._unlink()
-
-    def _unlink(self) -> None:
-        for suffix in ("-wal", "-journal", ""):
-            self.path.with_name(self.path.name + suffix).unlink(missing_ok=True)
-
-    def _select(self, query: str, *values: object) -> list[Any]:
-        if not self.exists:
-            return []
-        with self._using() as database:
-            return database.execute(query, values).fetchall()
-
-    @contextmanager
-    def _changing(self, *, durable: bool = False) -> Iterator[sqlite3.Connection]:
-        with self._using() as database:
-            database.execute(f"PRAGMA synchronous = {'FULL' if durable else 'NORMAL'}")
-            with database:
-                database.execute("BEGIN")
-                yield database
-                next_due_ms = _next_due_ms(database)
-            self.next_due_ms = next_due_ms
-
-    @contextmanager
-    def _using(self) -> Iterator[sqlite3.Connection]:
-        with self._lock:
-            try:
-                if self._database is None and not self.lost:
-                    self._database = self._connect()
-                if self._database is None or self.lost:
-                    raise sqlite3.DatabaseError("it does not fit the state of its group")
-                yield self._database
-            except sqlite3.Error as error:
-                code = getattr(error, "sqlite_errorcode", 0) & 0xFF
-                is_damage = code == sqlite3.SQLITE_ERROR or type(error) is sqlite3.DatabaseError
-                self.lost |= is_damage
-                raise OSError(errno.EIO, str(error), str(self.path)) from error
-
-    def _connect(self) -> sqlite3.Connection | None:
-        if not self.exists:
-            make_folder(self.path.parent)
-            self._unlink()  # of a group that was lost, or whose file names no table
-            os.close(open_file(self.path, os.O_WRONLY | os.O_CREAT))  # for its mode
-            sync_folder(self.path.parent)
-        elif not fs.exists(self.path):
-            return None
-        database = sqlite3.connect(self.path, isolation_level=None, check_same_thread=False)
-        try:
-            for pragma in (
-                "locking_mode = EXCLUSIVE",
-                *(() if self.exists else ("auto_vacuum = FULL",)),
-                "journal_mode = WAL",
-                f"journal_size_limit = {_LOG_BYTES_MAX}",
-                f"cache_size = -{CACHE_KIB}",
-                "fullfsync = ON",
-                "secure_delete = FAST",  # a deleted row may have the error text of an erased job
-            ):
-                database.execute("PRAGMA " + pragma)
-            with database:
-                database.execute("BEGIN")
-                (self._return_to_version if self.exists else self._create)(database)
-                for statement in (_DROPPED_SCHEMA, *index.SCHEMA):
-                    database.execute(statement)
-                if "pack" not in (
-                    x[1] for x in database.execute("PRAGMA table_info(jobs)").fetchall()
-                ):
-                    for statement in _PACK_COLUMNS:
-                        database.execute(statement)
-                self.ids.open(database)
-                next_due_ms = _next_due_ms(database)
-        except BaseException:
-            database.close()
-            raise
-        self.exists, self.next_due_ms = True, next_due_ms
-        return database
-
-    def _create(self, database: sqlite3.Connection) -> None:
-        for statement in _SCHEMA:
-            database.execute(statement)
-        database.execute("INSERT INTO version VALUES (?, 0, 0, 0)", [self._version.identity])
-
-    def _return_to_version(self, database: sqlite3.Connection) -> None:
-        identity, number = self._version
-        query = "SELECT newest FROM version WHERE identity = ? AND ? BETWEEN oldest AND newest"
-        if (found := database.execute(query, (identity, number)).fetchone()) is None:
-            raise sqlite3.DatabaseError("it does not have the version of its group")
-        if found[0] > number:
-            database.execute("DELETE FROM jobs WHERE added > ?", [number])
-            database.execute("UPDATE jobs SET taken = 0 WHERE taken > 0 AND taken > ?", [number])
-            database.execute("UPDATE version SET newest = ?", [number])
+    def clear_errors(
+        self, connection: Connection, cleared: Callable[[WaitingRow], WaitingRow]
+    ) -> bool:
+        """Write the error texts again, as ``cleared`` returns them; return whether any is left."""
+        rows = {job: cleared(row_of(rest)) for job, *rest in connection.execute(_WITH_ERRORS)}
+        # SQLite leaves copies behind when it moves rows between pages, so all the pages must go.
+        connection.execute("DELETE FROM errors")
+        values = (
+            (job, x.error, x.pack and json.dumps(pack_json(x.pack))) for job, x in rows.items()
+        )
+        connection.executemany("INSERT INTO errors VALUES (?, ?, ?)", values)
+        return bool(rows)
 
 
-def _drop_finished(database: sqlite3.Connection, now_ms: int) -> None:
+def _drop_finished(connection: Connection, now_ms: int) -> None:
     """Replace the finished slots beyond the limits with their spans."""
     limits = FINISHED_MAX, LATEST_FINISHED_MAX
-    if not (keys := database.execute("SELECT slot" + _SURPLUS, limits).fetchall()):
+    if not (keys := connection.execute("SELECT slot" + _SURPLUS, limits).fetchall()):
         return
-    database.execute("DELETE" + _SURPLUS, limits)
+    connection.execute("DELETE" + _SURPLUS, limits)
     slots = ((key[:NAMESPACE_BYTES], key[NAMESPACE_BYTES:], now_ms) for (key,) in keys)
-    database.executemany(_WIDEN_DROPPED, slots)
-    if database.execute("SELECT count(*) FROM dropped").fetchone()[0] > DROPPED_LANES_MAX:
-        database.execute("DELETE FROM dropped")
+    connection.executemany(_WIDEN_DROPPED, slots)
+    if connection.execute("SELECT count(*) FROM dropped").fetchone()[0] > DROPPED_LANES_MAX:
+        connection.execute("DELETE FROM dropped")
         everything = b"", bytes(8), MAX_U64.to_bytes(8), now_ms
-        database.execute("INSERT INTO dropped VALUES (?, ?, ?, ?)", everything)
+        connection.execute("INSERT INTO dropped VALUES (?, ?, ?, ?)", everything)
 
 
-def _next_due_ms(database: sqlite3.Connection) -> int | None:
-    found: Sequence[int | None] = database.execute(
-        "SELECT min(due_ms) FROM jobs WHERE taken = 0"
-    ).fetchone()
-    return found[0]
+def _summary(connection: Connection) -> tuple[int | None, bool, bool]:
+    next_due_ms, has_firsts, has_copies = connection.execute(_SUMMARY).fetchone()
+    return next_due_ms, bool(has_firsts), bool(has_copies)
+
+
+def _span(connection: Connection, lane: NamespaceId) -> tuple[int, int]:
+    bounds = _key((lane, 0)), _key((lane, MAX_U64))
+    first = connection.execute(_SLOTS + "LIMIT 1", bounds).fetchone()
+    last = connection.execute(_SLOTS + "DESC LIMIT 1", bounds).fetchone()
+    return (_slot(first[0])[1], _slot(last[0])[1]) if first else (0, 0)
+
+
+def _joined(keys: Collection[bytes]) -> tuple[bytes, str]:
+    joined = b"".join(keys)
+    return joined, json.dumps(list(range(1, len(joined), ID_KEY_BYTES)))
 
 
 def _key(slot: Slot) -> bytes:
@@ -417,18 +374,17 @@ def _slot(key: bytes) -> Slot:
     return NamespaceId(key[:NAMESPACE_BYTES]), int.from_bytes(key[NAMESPACE_BYTES:])
 
 
-def _values(row: WaitingRow, number: int) -> tuple[object, ...]:
-    job = _key(row.slot), *row[1:8], *(row.job_id or (None, None)), row.is_copy, number, 0
-    if row.pack is None:
-        return *job, None, 1
-    return *job, json.dumps(pack_json(row.pack)), row.pack.unfinished.bit_count()
+def _values(row: WaitingRow) -> tuple[object, ...]:
+    records = 1 if row.pack is None else row.pack.unfinished.bit_count()
+    return _key(row.slot), *row[1:7], *(row.job_id or (None, None)), row.is_copy, records
 
 
-def _row(values: Sequence[Any]) -> WaitingRow:
+def row_of(values: Sequence[Any]) -> WaitingRow:
+    """Return the job that some columns describe, without its id and its keys."""
     key, content_id, due_ms, since_ms, attempts, suspect, reason, error, text = values
     pack = None
     with suppress(ValueError, TypeError, AttributeError):  # without it the records are repeated
-        pack = None if text is None else pack_of(json.loads(text))
+        pack = pack_of(json.loads(text)) if text else None
     state = attempts, bool(suspect), reason, error
     due_ms = 0 if due_ms == NEVER_MS else due_ms  # once read again, its keys hold it
     return WaitingRow(_slot(key), content_id, due_ms, since_ms, *state, pack=pack)
