@@ -1,5 +1,6 @@
 """The values that the parts of a consumer group exchange."""
 
+import math
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -15,8 +16,10 @@ from luxrelay.node.store import NamespaceHead, StoredMessage
 from luxrelay.node.store.ranges import ReleasedRange, spans
 
 ID_KEY_BYTES: Final = 16
-RECORD_IDS_MAX: Final = 16
-"""Ids in one `RecordIds`, so that limits on finished messages bound their bytes too."""
+ENTRY_IDS_MAX: Final = 16
+"""The ids in one entry of a frame for a peer."""
+_RECORD_IDS_MAX: Final = 1024
+"""The ids in one `RecordIds` that is to be sent, since no frame has only a part of one."""
 TIME_MS_MAX: Final = 2**53
 """Later timestamps of jobs count as this one, so that sums of them fit a table's integers."""
 NEVER_MS: Final = 2**62
@@ -340,7 +343,7 @@ class FinishedIds(NamedTuple):
 
 
 class RecordIds(NamedTuple):
-    """A few ids of a pack's records, as relays tell each other."""
+    """Some ids of a pack's records, as relays tell each other."""
 
     keys: bytes
     """One after the other."""
@@ -609,10 +612,16 @@ class FinishedMessage(NamedTuple):
         """Whether it has ``records``."""
         return self.records is not None
 
+    @property
+    def entries(self) -> int:
+        """How many entries of a frame it takes; limits count these, to bound the bytes too."""
+        size_bytes = len(self.records.keys) if self.records else 1
+        return math.ceil(size_bytes / (ENTRY_IDS_MAX * ID_KEY_BYTES))
+
     @classmethod
     def of_records(cls, slot: Slot, ids: FinishedIds) -> list[FinishedMessage]:
         """Return what names the ids for which records have run."""
-        parts = map(b"".join, batched(ids.keys, RECORD_IDS_MAX, strict=False))
+        parts = map(b"".join, batched(ids.keys, _RECORD_IDS_MAX, strict=False))
         return [cls(*slot, ids.content_id, None, RecordIds(keys, ids.sent_ms)) for keys in parts]
 
 

@@ -3,7 +3,8 @@
 Source: docs/reference/wire-formats.md.
 """
 
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict
 from itertools import pairwise
 from typing import Final, NamedTuple
@@ -28,8 +29,8 @@ from luxrelay.bus.seq_ranges import SeqRanges
 from luxrelay.errors import FrameError
 from luxrelay.node.core.groups.keys.parks import ORDER_BYTES
 from luxrelay.node.core.groups.values import (
+    ENTRY_IDS_MAX,
     ID_KEY_BYTES,
-    RECORD_IDS_MAX,
     TIME_MS_MAX,
     Deleted,
     FinishedMessage,
@@ -58,7 +59,7 @@ RANGES_MAX: Final = 512
 RELEASED_MAX: Final = 128
 """Most released ranges of one lane in a frame; the lowest that the peer lacks are sent."""
 CONTENTS_MAX: Final = 2048
-"""Slots whose contents one frame names."""
+"""Slots whose contents one frame names, and entries of ids; see `FinishedMessage.entries`."""
 FAILURES_MAX: Final = 512
 """Failed jobs of one group in a frame."""
 PARKS_SENT_MAX: Final = 2048
@@ -69,7 +70,7 @@ RETRIED_MAX: Final = 8192
 """Ranges of retried dead letters in a frame."""
 MARKS_MAX: Final = 12_288
 """Marks of deleted lanes in a frame; the latest are sent."""
-_RECORD_IDS_BYTES: Final = range(ID_KEY_BYTES, ID_KEY_BYTES * RECORD_IDS_MAX + 1, ID_KEY_BYTES)
+_ENTRY_BYTES: Final = ID_KEY_BYTES * ENTRY_IDS_MAX
 _NUMBER_MAX: Final = 2**53
 _REASONS: Final = frozenset({"", "nak", "reject", "timeout", "disconnect"})
 
@@ -142,28 +143,6 @@ def encode(frame: Frame, now_ms: int = 0) -> bytes:
 
 def _from_group(offer: GroupOffer, now_ms: int) -> pb.GroupState:
     record = offer.record
-    lanes = (
-        pb.GroupLane(
-            namespace_id=lane.namespace_id,
-            ranges=[seq for each in lane.ranges[:RANGES_MAX] for seq in each],
-            seqs=[each.seq for each in lane.contents],
-            content_ids=b"".join(each.content_id for each in lane.contents),
-            ids=[
-                pb.GroupJobId(index=at, key=each.job_id.key, sent_ms=each.job_id.sent_ms)
-                for at, each in enumerate(lane.contents)
-                if each.job_id is not None
-            ],
-            record_ids=[
-                pb.GroupJobId(pack_id=x.content_id, key=x.records.keys, sent_ms=x.records.sent_ms)
-                for x in lane.records
-                if x.records is not None
-            ],
-            newest_ms=lane.newest_ms,
-            deleted_jobs=[seq for each in lane.deleted_jobs[:RANGES_MAX] for seq in each],
-            deleted=lane.deleted and _from_deleted(lane.deleted),
-        )
-        for lane in offer.lanes
-    )
     return pb.GroupState(
         topic=record.topic,
         name=record.name,
@@ -184,12 +163,42 @@ def _from_group(offer: GroupOffer, now_ms: int) -> pb.GroupState:
         holders=offer.holders,
         retries=(pb.GroupRetry(**each._asdict()) for each in offer.retries),
         attended_ms=offer.attended_ms,
-        lanes=lanes,
+        lanes=map(_from_lane, offer.lanes),
         failures=(_from_failure(x, now_ms) for x in offer.failures if x.unfinished is None),
         packs=(_from_failure(x, now_ms) for x in offer.failures if x.unfinished is not None),
         **asdict(record.settings),
         **offer.totals._asdict(),
     )
+
+
+def _from_lane(lane: LaneOffer) -> pb.GroupLane:
+    sent = pb.GroupLane(
+        namespace_id=lane.namespace_id,
+        ranges=[seq for each in lane.ranges[:RANGES_MAX] for seq in each],
+        seqs=[each.seq for each in lane.contents],
+        content_ids=b"".join(each.content_id for each in lane.contents),
+        ids=[
+            pb.GroupJobId(index=at, key=each.job_id.key, sent_ms=each.job_id.sent_ms)
+            for at, each in enumerate(lane.contents)
+            if each.job_id is not None
+        ],
+        newest_ms=lane.newest_ms,
+        deleted_jobs=[seq for each in lane.deleted_jobs[:RANGES_MAX] for seq in each],
+        deleted=lane.deleted and _from_deleted(lane.deleted),
+    )
+    packs = _by_pack((each.content_id, *each.records) for each in lane.records if each.records)
+    for (pack_id, sent_ms), keys in packs.items():
+        for at in range(0, len(keys), _ENTRY_BYTES):
+            sent.record_ids.add(pack_id=pack_id, key=keys[at : at + _ENTRY_BYTES], sent_ms=sent_ms)
+    return sent
+
+
+def _by_pack(parts: Iterable[tuple[bytes, bytes, int]]) -> dict[tuple[bytes, int], bytes]:
+    """Join the keys that have the same pack and timestamp, so that each pack is handled once."""
+    packs = defaultdict[tuple[bytes, int], list[bytes]](list)
+    for pack_id, keys, sent_ms in parts:
+        packs[pack_id, sent_ms].append(keys)
+    return {pack: b"".join(keys) for pack, keys in packs.items()}
 
 
 def _from_failure(failure: JobFailure, now_ms: int) -> pb.GroupFailure:
@@ -340,16 +349,19 @@ def _to_failure(sent: pb.GroupFailure, now_ms: int, *, of_pack: bool = False) ->
 
 def _to_lane(lane: pb.GroupLane) -> LaneOffer:
     name, ranges, ids = NamespaceId(lane.namespace_id), _to_ranges(lane.ranges), lane.content_ids
+    entries = [(each.pack_id, each.key, each.sent_ms) for each in lane.record_ids]
+    sizes = {len(keys) for _, keys, _ in entries}
+    packs = _by_pack(entries)
     gone, numbers = lane.deleted, list(lane.deleted.runs)
     runs = list(map(ReleasedRange, numbers[::3], numbers[1::3], numbers[2::3], strict=False))
     if not (
         len(name) == NAMESPACE_BYTES
         and len(ids) == HASH_BYTES * len(lane.seqs)
         and all(lane.seqs)
-        and all(each.sent_ms <= TIME_MS_MAX for each in (*lane.ids, *lane.record_ids))
+        and all(each.sent_ms <= TIME_MS_MAX for each in lane.ids)
         and all(len(each.key) == ID_KEY_BYTES for each in lane.ids)
-        and all(len(each.key) in _RECORD_IDS_BYTES for each in lane.record_ids)
-        and all(len(each.pack_id) == HASH_BYTES for each in lane.record_ids)
+        and sizes.issubset(range(ID_KEY_BYTES, _ENTRY_BYTES + 1, ID_KEY_BYTES))
+        and all(len(pack_id) == HASH_BYTES and sent_ms <= TIME_MS_MAX for pack_id, sent_ms in packs)
         and len(lane.deleted.header_hash) in (0, HASH_BYTES)
         and len(numbers) == 3 * len(runs) <= 3 * RELEASED_MAX
         and all(0 < span.first <= span.last for span in runs)
@@ -366,8 +378,8 @@ def _to_lane(lane: pb.GroupLane) -> LaneOffer:
     deleted = Deleted(gone.seq, gone.header_hash, gone.since_ms, runs or ())
     word, jobs = deleted if gone.seq or runs else None, _to_ranges(lane.deleted_jobs)
     records = [
-        FinishedMessage(name, 0, ContentId(x.pack_id), None, RecordIds(x.key, x.sent_ms))
-        for x in lane.record_ids
+        FinishedMessage(name, 0, ContentId(pack_id), None, RecordIds(keys, sent_ms))
+        for (pack_id, sent_ms), keys in packs.items()
     ]
     return LaneOffer(name, ranges, contents, lane.newest_ms, word, jobs or (), records or ())
 

@@ -18,12 +18,13 @@ jobs is named by ranges, each with its newest timestamp.
 
 import logging
 import math
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import accumulate, batched, islice
+from itertools import accumulate, batched
 from typing import Final, Protocol
 
 import trio
@@ -75,7 +76,7 @@ AGAIN_S: Final = 1.0
 SILENT_S: Final = 3.0
 """After this time without a frame, the members that a peer has reported no longer count."""
 JOURNAL_MAX: Final = 131_072
-"""Finished messages that wait for one peer; further ones are read from the store."""
+"""Entries of finished messages that wait for one peer; further ones are read from the store."""
 UNSETTLED_MAX: Final = 131_072
 """Lanes that wait to be offered to one peer; beyond that, it is offered all lanes."""
 _SPANS_PAUSE_FACTOR: Final = 10
@@ -126,6 +127,7 @@ class _ReplicationPeer:
     peer: PeerId
     absence: Absence
     journal: deque[tuple[GroupRecord, FinishedMessage]] = field(default_factory=deque)
+    journal_entries: int = 0
     failures: FailureOutbox = field(default_factory=FailureOutbox)
     retried: frozenset[RetriedRange] = frozenset()
     """What it has got of them."""
@@ -203,10 +205,12 @@ class Replication:
         lanes: Collection[NamespaceId],
     ) -> None:
         """Learn that a group has changed, has finished messages, or has moved on in lanes."""
+        entries = [0, *accumulate(each.entries for each in handled)] if self._links else []
         for link in self._links.values():
             if link.declines:
                 continue
-            room = JOURNAL_MAX - len(link.journal)
+            room = bisect_right(entries, JOURNAL_MAX - link.journal_entries) - 1
+            link.journal_entries += entries[room]
             link.journal.extend((record, each) for each in handled[:room])
             names = {*lanes, *(each.namespace_id for each in handled[room:])}
             if not link.everything:
@@ -361,6 +365,7 @@ class Replication:
         if link.declines:
             link.everything = True
             link.journal.clear()
+            link.journal_entries = 0
             link.failures.send_all()
 
     async def _send_last(self, peers: GroupPeers, link: _ReplicationPeer) -> None:
@@ -436,17 +441,20 @@ class Replication:
         left = len(link.journal)
         while left > 0 and link.journal:
             lanes: dict[tuple[GroupKey, NamespaceId], list[FinishedMessage]] = {}
-            taken = 0
-            for record, each in islice(link.journal, exchange.CONTENTS_MAX):
+            taken = entries = 0
+            for record, each in link.journal:
                 runner, lane = self._groups.runners.get(record.key), (record.key, each.namespace_id)
-                if lane not in lanes and len(lanes) == exchange.LANES_MAX:
+                is_full = entries >= exchange.CONTENTS_MAX
+                if is_full or (lane not in lanes and len(lanes) == exchange.LANES_MAX):
                     break
                 taken += 1
+                entries += each.entries
                 if runner is not None and runner.record.generation == record.generation:
                     lanes.setdefault(lane, []).append(each)
             wanted = await self._offer(link, stream, lanes)
             for _ in range(taken):  # only now, so that a lost connection loses none
                 link.journal.popleft()
+            link.journal_entries -= entries
             left -= taken
             link.unsettled.update((key, name) for key, name, _ in wanted)
 
@@ -519,7 +527,7 @@ class Replication:
                 if (runner := self._groups.runners.get(key)) is not None:
                     records.setdefault(key, runner.record.generation)
                     found[key, name], last = await runner.progress.contents(name, ranges, room)
-                    room -= len(found[key, name])
+                    room -= sum(each.entries for each in found[key, name])
                     if last:
                         wanted.append((key, name, within(ranges, last + 1, MAX_U64)))
                         break

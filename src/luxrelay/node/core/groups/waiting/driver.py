@@ -28,7 +28,7 @@ from luxrelay.node.core.groups.lanes.lane_table import gone_up_to
 from luxrelay.node.core.groups.state import GroupMachine
 from luxrelay.node.core.groups.storage.file import Finished, GroupFile
 from luxrelay.node.core.groups.values import (
-    RECORD_IDS_MAX,
+    ENTRY_IDS_MAX,
     FinishedIds,
     GroupPage,
     GroupRead,
@@ -402,7 +402,7 @@ class WaitingDriver:
     ) -> tuple[SeqRanges, Mapping[ContentId, FinishedIds], int]:
         """Return which of some slots may have rows, and the ids for which their contents ran.
 
-        The third value is the slot at which ``ids_max`` `RecordIds` have ended the search, or 0.
+        The third value is the slot at which ``ids_max`` entries of ids have ended the search, or 0.
         """
         lane, table = self._state.lanes[name], self.table
         unsaved, ids = defaultdict[ContentId, list[FinishedIds]](list), {}
@@ -420,7 +420,7 @@ class WaitingDriver:
                         own += self.file.ids.of_message(content_id)
                     if keys := sorted({key for each in own for key in each.keys}):
                         ids[content_id] = own[0]._replace(keys=keys)
-                        count += 2 + len(keys) // RECORD_IDS_MAX
+                        count += 2 + len(keys) // ENTRY_IDS_MAX
                 if count >= ids_max:
                     return rows, seq
             return rows, 0
