@@ -42,6 +42,8 @@ ALLOWED: Final = re.compile(
 EXCEPTIONS: Final = {
     "atheris": "Apache-2.0 in its repository, its metadata says nothing; fuzzing only",
     "codespell": "GPL-2.0, a tool of development that nothing of ours loads or ships",
+    "psycopg": "LGPL-3.0, which only an example and its test load",
+    "psycopg-binary": "LGPL-3.0, the compiled part of psycopg",
     "zeroconf": "LGPL-2.1, a dependency of libp2p, loaded and not changed",
 }
 """Packages whose licence is another one, and why they are here."""

@@ -159,6 +159,12 @@ $(STAMPS)/promtool:
 	  DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends prometheus; }
 	@mkdir -p $(STAMPS) && touch $@
 
+# The tests start a server of their own.
+$(STAMPS)/postgres:
+	@{ command -v initdb || ls /usr/lib/postgresql/*/bin/initdb; } >/dev/null 2>&1 || { apt-get update -qq && \
+	  DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends postgresql; }
+	@mkdir -p $(STAMPS) && touch $@
+
 $(STAMPS)/s3-server: $(STAMPS)/s3/versitygw $(STAMPS)/s3-jars
 	@touch $@
 

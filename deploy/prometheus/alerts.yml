@@ -258,7 +258,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.member }} has held a job of the group {{ $labels.group }} for {{ $value | humanizeDuration }}"
-          action: "the dashboard shows the job; restart that worker, and give its handler a time limit"
+          action: "the dashboard shows the job; unless that worker has paused for its URL, restart it, and give its handler a time limit"
       # Half of the default time to live. Raise it for a queue whose jobs may wait longer.
       - alert: GroupFallsBehind
         expr: luxrelay_group_oldest_age_seconds > 300 and luxrelay_group_members > 0 unless on (instance, topic, group) (luxrelay_group_overdue_seconds or luxrelay_group_blocked > 0)

@@ -214,4 +214,4 @@ tests:
           - exp_labels: {severity: ticket, job: luxrelay, instance: c, topic: /t, group: g, member: packer-1.7.0a1b}
             exp_annotations:
               summary: "packer-1.7.0a1b has held a job of the group g for 10m 0s"
-              action: "the dashboard shows the job; restart that worker, and give its handler a time limit"
+              action: "the dashboard shows the job; unless that worker has paused for its URL, restart it, and give its handler a time limit"

@@ -77,6 +77,7 @@ TYPED = {
     "docs/how-to/publish-with-kzg.md": "manual/test_docs_commands.py",
     "docs/how-to/run-a-service.md": "manual/test_service_guide.py",
     "docs/how-to/change-feed.md": "manual/test_docs_commands.py",
+    "docs/how-to/webhooks.md": "cluster/test_postgres_to_url.py",
     "docs/how-to/share-work.md": "manual/test_docs_commands.py",
     "docs/how-to/follow-many-topics.md": "manual/test_docs_commands.py",
     "docs/how-to/keep-the-latest.md": "manual/test_table_guide.py",

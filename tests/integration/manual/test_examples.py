@@ -72,6 +72,7 @@ def test_every_example_is_run() -> None:
     text = here.read_text() + here.with_name("test_docs_commands.py").read_text()
     text += here.with_name("test_whole_network_tutorial.py").read_text()
     text += (here.parents[1] / "cluster" / "test_patterns_carried.py").read_text()
+    text += (here.parents[1] / "cluster" / "test_postgres_to_url.py").read_text()
     text += (here.parents[1] / "archive" / "test_spark_versions.py").read_text()
     text += (here.parents[1] / "archive" / "test_fleet.py").read_text()
     text += (here.parents[2] / "browser" / "test_chat_page.py").read_text()

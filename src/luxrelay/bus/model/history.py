@@ -21,6 +21,12 @@ def cursor_of(header: MsgHeader, index: int | None = None) -> str:
     return (message_order(header) if index is None else record_order(header, index)).hex()
 
 
+def cursor_after(cursor: str) -> str:
+    """Return the cursor below which a message, or a record of a pack, is the newest."""
+    signed, index = cursor[: 2 * CURSOR_BYTES], cursor[2 * CURSOR_BYTES :]
+    return f"{signed}{int(index or '0', 16) + 1:04x}"
+
+
 def place_text(seq: int, index: int | None) -> str:
     """Name a message by its sequence, and a record also by its index in that pack."""
     return f"message {seq}" if index is None else f"record {index} of message {seq}"

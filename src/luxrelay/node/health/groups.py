@@ -45,7 +45,8 @@ def group_problems(groups: Groups, clock_ms: Callable[[], int]) -> Iterator[Prob
             f"{place_text(job.header.seq, job.record)} for {job.held_ms // 1000:,} s"
         )
         remedy = (
-            "restart that worker and give its handler a time limit; for long jobs raise ack_wait_s"
+            "if that worker has logged a pause, its URL is down; otherwise restart it and give its "
+            "handler a time limit; for long jobs raise ack_wait_s"
         )
         yield Problem("group-overdue", text, remedy, failing=False)
     splits = groups.splits()
