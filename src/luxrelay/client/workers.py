@@ -14,7 +14,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from types import FrameType
+from types import CoroutineType, FrameType
 from typing import Any, Final, NamedTuple, Protocol
 
 import anyio
@@ -22,12 +22,11 @@ import anyio.lowlevel
 
 from luxrelay.base.foreign import describe_at
 from luxrelay.bus.model.groups import WINDOW_MAX
-from luxrelay.client.core.activity import LOG, Receiving
+from luxrelay.client.core.activity import LOG
 from luxrelay.client.core.groups.job import Job
 from luxrelay.client.core.groups.member import GroupMember
 from luxrelay.client.core.message import DONE, TopicMessage
 from luxrelay.client.core.requests.envelopes import Request
-from luxrelay.client.core.subscriptions.open_pack import RETURNED
 from luxrelay.client.group import Group, milliseconds
 from luxrelay.client.io.forks import THIS_THREAD
 from luxrelay.client.responder import AsyncResponder, Responder
@@ -180,40 +179,43 @@ type _Abandon = Callable[[], None]
 """Called by the supervisor at a handler's time limit."""
 
 
-type _TakeReady = Callable[[Receiving], TopicMessage | None]
-"""Returns a job that has arrived, without the checks and the waits of ``receive``."""
+type _TakeReady = Callable[[float], TopicMessage | None]
+"""Returns a job that can begin at a time, without the checks and the waits of ``receive``."""
 
 
 class _Running:
     """The jobs that handlers have; any thread may use it."""
 
-    def __init__(
-        self, ack_wait_s: Callable[[], float | None], rules: JobRules, run: WorkerRun
-    ) -> None:
-        self._ack_wait_s, self._rules, self._run = ack_wait_s, rules, run
+    def __init__(self, jobs: AsyncSubscriber, rules: JobRules, run: WorkerRun) -> None:
+        member = jobs._reader  # noqa: SLF001
+        assert isinstance(member, GroupMember)
+        member.use_slots(run.concurrency)
+        self.member = member
+        self._rules, self._run = rules, run
         self._warn_at: float | None = None
-        self._attempts: dict[int, tuple[TopicMessage, float, _Abandon]] = {}
+        self._attempts: dict[int, tuple[Job, float, _Abandon]] = {}
         """Each with the time at which it began."""
         self._ending = threading.Lock()
         """So that no handler is abandoned after its thread has gone on to the next job."""
         self._reported_at = 0.0
 
-    def begin(self, job: TopicMessage, abandon: _Abandon) -> float:
+    def begin(self, job: Job, abandon: _Abandon) -> float:
         """Return the time at which a handler gets a job; `finish` or `fail` must follow."""
         began = time.monotonic()
         self._attempts[id(job)] = job, began, abandon
         return began
 
-    def finish(self, job: TopicMessage, began: float) -> None:
+    def finish(self, job: Job, began: float) -> None:
         """Acknowledge a job, unless the handler or the time limit has settled it."""
-        is_in_time = time.monotonic() - began < self._rules.timeout_s
-        was_running = self._end(job)
-        if is_in_time:
-            job.ack()
-        elif was_running:  # a blocked event loop has kept the supervisor out
+        now = time.monotonic()
+        if self._attempts.pop(id(job), None) is None:
+            self._await_abandoning()
+        elif now - began < self._rules.timeout_s:
+            self.member.finish(job._leased, now)  # noqa: SLF001
+        else:  # a blocked event loop has kept the supervisor out
             self._rules.time_out(job)
 
-    def fail(self, job: TopicMessage, raised: BaseException) -> None:
+    def fail(self, job: Job, raised: BaseException) -> None:
         """Fail a job whose handler has raised; raise again what concerns more than the job."""
         try:
             if isinstance(raised, _NotRunError) or not isinstance(raised, Exception):
@@ -225,17 +227,19 @@ class _Running:
             LOG.error(_FAILED, job.attempt, job.header.content_id.hex(), job.topic, exc_info=error)
             self._rules.fail(job, describe_at(error))  # its text may hold secrets, and is stored
         finally:
-            self._end(job)
+            if self._attempts.pop(id(job), None) is None:
+                self._await_abandoning()
 
-    def _end(self, job: TopicMessage) -> bool:
+    def _await_abandoning(self) -> None:
+        """Return once the supervisor, which has ended an attempt, has abandoned its handler."""
         with self._ending:
-            return self._attempts.pop(id(job), None) is not None
+            pass
 
-    def _fail_unless_stopped(self, job: TopicMessage, error: str, wait_s: float) -> None:
+    def _fail_unless_stopped(self, job: Job, error: str, wait_s: float) -> None:
         until = time.monotonic() + wait_s
         while self._run.goes_on and time.monotonic() < until:
             time.sleep(_LOOK_S / 4)
-        if self._run.goes_on or not isinstance(job, Job):
+        if self._run.goes_on:
             self._rules.fail_and_log(job, error)
         else:
             words = "message %d of %s goes back to its group, because the worker is stopping: %s"
@@ -244,11 +248,10 @@ class _Running:
 
     def supervise(self) -> float:
         """Fail jobs at their time limit, keep the others; return the seconds to the next call."""
-        every_s, now = (self._ack_wait_s() or _LOOK_S) / 4, time.monotonic()
+        every_s, now = self.member.ack_wait_s / 4, time.monotonic()
         with self._ending:
             for job, began, abandon in list(self._attempts.values()):
-                if now - began >= self._rules.timeout_s:
-                    del self._attempts[id(job)]
+                if now - began >= self._rules.timeout_s and self._attempts.pop(id(job), None):
                     self._rules.time_out(job)
                     abandon()
         due = [job for job, began, _ in list(self._attempts.values()) if now - began >= every_s]
@@ -333,13 +336,6 @@ def _never_awaits(handler: Any) -> bool:
     return not (is_lambda or any(map(inspect.iscoroutinefunction, forms)))
 
 
-def _taker(jobs: AsyncSubscriber) -> _TakeReady:
-    member = jobs._reader  # noqa: SLF001
-    assert isinstance(member, GroupMember)
-    member.widen()
-    return member.take_here
-
-
 def checked_group(group: Group | str) -> Group:
     """Return a group; None, which `subscribe` would take for no group, is refused."""
     return group if isinstance(group, Group) else Group(group)
@@ -383,9 +379,9 @@ def work(
     jobs: Subscriber, handler: Callable[[TopicMessage], object], run: WorkerRun, rules: JobRules
 ) -> None:
     """Handle jobs until the run ends."""
-    running = _Running(lambda: jobs.ack_wait_s, rules, run)
+    running = _Running(jobs._running, rules, run)  # noqa: SLF001
 
-    def handle(job: TopicMessage, abandon: _Abandon) -> None:
+    def handle(job: Job, abandon: _Abandon) -> None:
         began = running.begin(job, abandon)
         try:
             _called(handler, job, run)
@@ -394,7 +390,7 @@ def work(
         else:
             running.finish(job, began)
 
-    _Threads(jobs, handle, run, _taker(jobs._running)).run(running.supervise)  # noqa: SLF001
+    _Threads(jobs, handle, run, running.member.take_ready).run(running.supervise)
 
 
 def serve(
@@ -483,7 +479,8 @@ class _Threads:
         try:
             while thread in self._active and run.goes_on:
                 # A child that a handler has forked gets the error of ``receive``.
-                item: object = self._take_ready(RETURNED) if THIS_THREAD.token is token else None
+                is_parent = THIS_THREAD.token is token
+                item: object = self._take_ready(time.monotonic()) if is_parent else None
                 if item is None:
                     with self._turn:
                         item = _next(self._source, run)
@@ -500,10 +497,11 @@ class _Threads:
 async def _awaited[Item](handler: Callable[[Item], Any], item: Item, run: WorkerRun) -> Any:
     try:
         result = handler(item)
-        result = await result if inspect.isawaitable(result) else result
-        while inspect.iscoroutine(result):  # ``return work(job)`` without its ``await``
+        if isinstance(result, CoroutineType) or inspect.isawaitable(result):  # the first is quicker
             result = await result
-        return _outcome(result)
+        while isinstance(result, CoroutineType):  # ``return work(job)`` without its ``await``
+            result = await result
+        return None if result is None else _outcome(result)
     except Exception:
         raise
     except BaseException as error:
@@ -528,9 +526,9 @@ async def work_async(
             "a handler that is not async cannot be cancelled, so timeout_s fails its job only when "
             "it returns; define it with async def, or use Client.work"
         )
-    running = _Running(lambda: jobs.ack_wait_s, rules, run)
+    running = _Running(jobs, rules, run)
 
-    async def handle(job: TopicMessage, cancel: _Abandon = lambda: None) -> None:
+    async def handle(job: Job, cancel: _Abandon = lambda: None) -> None:
         began = running.begin(job, cancel)
         try:
             await _awaited(handler, job, run)
@@ -539,12 +537,12 @@ async def work_async(
         else:
             running.finish(job, began)
 
-    async def handle_in_time(job: TopicMessage) -> None:
+    async def handle_in_time(job: Job) -> None:
         with anyio.CancelScope() as scope:
             await handle(job, scope.cancel)
 
     each = handle_in_time if rules.timeout_s < math.inf else handle
-    await _in_tasks(jobs, each, run, running.supervise, _taker(jobs))
+    await _in_tasks(jobs, each, run, running.supervise, running.member.take_ready)
 
 
 async def serve_async(
@@ -592,11 +590,11 @@ async def _in_tasks(
         nonlocal left, busy_until
         try:
             while run.goes_on:
-                if time.monotonic() >= busy_until:
+                if (now := time.monotonic()) >= busy_until:
                     await anyio.lowlevel.checkpoint()
                     busy_until = time.monotonic() + _BUSY_S
                     continue
-                item = take_ready(RETURNED) or await _next_in_turn(source, run, turn)
+                item = take_ready(now) or await _next_in_turn(source, run, turn)
                 if item is None or not run.goes_on:
                     return
                 await handle(item)

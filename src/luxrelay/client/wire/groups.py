@@ -1,21 +1,21 @@
 """The frames of a group's member."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import groupby
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from luxrelay.base.parsing.text import clean
 from luxrelay.base.parsing.wire import from_hex
 from luxrelay.bus import ContentId, NamespaceId
-from luxrelay.bus.model.groups import WIDE_WINDOW_MAX, Blocked, JoinRequest, MemberReport, id_of_job
+from luxrelay.bus.model.groups import Blocked, JoinRequest, MemberReport, id_of_job
 from luxrelay.bus.records.pack import RECORDS_MAX
 from luxrelay.client.values import Checks, Message
 from luxrelay.client.wire.events import EventDecoder, GroupEvent, StreamEvent
 from luxrelay.client.wire.patterns import PatternDecoder
 
 _DETAIL_CHARS_MAX: Final = 400
-_WHOLE: Final = (None,)
+
+type Order = Literal["key", "all"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +32,8 @@ class Joined(GroupEvent):
     """Rises with each reset and deletion of the group."""
     records: bool = False
     """The member may say that it takes the records of a pack as jobs."""
+    leases: bool = False
+    """The member may ask for chains and a larger window, and release sets of records."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,8 +64,12 @@ class JobDelivered(GroupEvent):
 
     message: Message
     attempt: int
-    records: Sequence[int | None] = _WHOLE
-    """The index of each record that is a job; None for the whole message."""
+    records: Sequence[int] | None = None
+    """The index of each record that is a job, ascending; None for the whole message."""
+    order: Order | None = None
+    """Which records run one after the other: those with the same record key, or all."""
+    attempts: Mapping[int, int] = field(default_factory=dict)
+    """By index, the attempts of records that differ from ``attempt``."""
 
 
 def join_frame(request: JoinRequest) -> dict[str, Any]:
@@ -96,6 +102,7 @@ def report_frame(report: MemberReport, report_id: int | None, *, sync: bool) -> 
         "records": report.records,
         "ack": [each.hex() for each in report.ack],
         "ackRecords": {each.hex(): f"{bits:x}" for each, bits in report.ack_records.items()},
+        "releaseRecords": {x.hex(): f"{bits:x}" for x, bits in report.release_records.items()},
         "nak": {each.hex(): delay_ms for each, delay_ms in report.nak.items()},
         "release": {each.hex(): delay_ms for each, delay_ms in report.release.items()},
         "progress": [each.hex() for each in report.progress],
@@ -105,6 +112,8 @@ def report_frame(report: MemberReport, report_id: int | None, *, sync: bool) -> 
     given = {name: value for name, value in members.items() if value}
     if report.gaps is not None:
         given["gaps"] = report.gaps
+    if report.chained is not None:
+        given["chained"] = report.chained
     return {"type": "report", "window": report.window, **given}
 
 
@@ -114,19 +123,19 @@ class GroupDecoder(EventDecoder):
     def __init__(self, checks: Checks, where: str) -> None:
         super().__init__(checks, where)
         self._attempts: dict[ContentId, int] = {}
-        self._records: dict[ContentId, list[int]] = {}
+        self._records: dict[ContentId, tuple[list[int], Order | None]] = {}
 
     def _delivered(self, messages: Sequence[Message]) -> Sequence[StreamEvent]:
-        return [job for message in messages for job in self._jobs_of(message)]
+        return list(map(self._delivery_of, messages))
 
-    def _jobs_of(self, message: Message) -> Iterator[JobDelivered]:
+    def _delivery_of(self, message: Message) -> JobDelivered:
         content_id = message.header.content_id
-        records = self._records.pop(content_id, _WHOLE)
-        if not self._attempts:
-            yield JobDelivered(message, 1, records)
-            return
-        by_attempt = groupby(records, lambda x: self._attempts.pop(id_of_job(content_id, x), 1))
-        yield from (JobDelivered(message, attempt, list(own)) for attempt, own in by_attempt)
+        if content_id not in self._records:
+            return JobDelivered(message, self._attempts.pop(content_id, 1))
+        records, order = self._records.pop(content_id)
+        ids = ((x, id_of_job(content_id, x)) for x in records) if self._attempts else ()
+        attempts = {index: self._attempts.pop(x) for index, x in ids if x in self._attempts}
+        return JobDelivered(message, 1, records, order, attempts)
 
     def _event_of(self, value: dict[str, Any]) -> StreamEvent | None:
         match value["type"]:
@@ -135,7 +144,8 @@ class GroupDecoder(EventDecoder):
                 letters, previous = str(value["deadLetters"] or ""), dict(value.get("previous", {}))
                 most, generation = int(value["maxAttempts"]), int(value["generation"])
                 records = value.get("records") is True
-                return Joined(*numbers, most, letters, previous, generation, records)
+                leases = value.get("leases") is True
+                return Joined(*numbers, most, letters, previous, generation, records, leases)
             case "saved":
                 return Saved(int(value["id"]))
             case "revoked":
@@ -149,17 +159,25 @@ class GroupDecoder(EventDecoder):
                 self._attempts = {_content_id(x): int(n) for x, n in value["attempts"].items()}
                 return None
             case "records":
-                self._records = {_content_id(value["contentId"]): _indexes(value["indexes"])}
+                lease = _indexes(value["indexes"]), _order(value.get("order"))
+                self._records = {_content_id(value["contentId"]): lease}
                 return None
         return super()._event_of(value)
 
 
 def _indexes(values: Sequence[Any]) -> list[int]:
-    if len(values) > WIDE_WINDOW_MAX or set(map(type, values)) != {int}:
+    if len(values) > RECORDS_MAX or set(map(type, values)) != {int}:
         raise ValueError("the indexes of records are too many, or no numbers")
     if min(values) < 0 or max(values) >= RECORDS_MAX:
         raise ValueError("the indexes of records are out of range")
-    return list(values)
+    return sorted(set(values))
+
+
+def _order(value: object) -> Order | None:
+    """Read an unknown order as the strictest, which is always right."""
+    if value is None:
+        return None
+    return "key" if value == "key" else "all"
 
 
 def _content_id(digits: str) -> ContentId:

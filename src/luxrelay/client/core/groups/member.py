@@ -10,8 +10,9 @@ Theory of operation
        └──── idle ──────┴───────────────────────────────┘       close leads from each to CLOSING
 
 *The window* is how many unacknowledged messages the relay lets the member have: those that the
-application works on, and what it will soon ask for (`Prefetch`). Messages that wait behind a slow
-job are released to other members.
+application works on, and what it will soon ask for (`Prefetch`).
+*A lease* is the jobs of one delivery. What has not begun after `state.HOLD_S` of the application's
+work goes back to other members, and so does the rest of a chain whose job has not succeeded.
 *Explicit acknowledgements*: the application may hold several messages, and settles each itself.
 Otherwise it holds one, which asking for the next acknowledges.
 *Application threads* take and settle messages without calling the loop. They share only dicts and
@@ -22,11 +23,10 @@ acknowledged, so the relay delivers it again.
 
 import math
 from collections import deque
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine
 from contextlib import aclosing, suppress
 from dataclasses import replace
 from functools import partial
-from itertools import repeat
 from typing import Any, Final, NoReturn
 from weakref import WeakSet, ref
 
@@ -37,10 +37,10 @@ from luxrelay.bus.model.events import Missed
 from luxrelay.bus.model.groups import (
     ERROR_CHARS_MAX,
     LEASE_S,
+    LEASE_WINDOW_MAX,
     WIDE_WINDOW_MAX,
     WINDOW_MAX,
     JoinRequest,
-    id_of_job,
     member_name,
 )
 from luxrelay.bus.records.dead_letter import REFUSED_JOB
@@ -57,17 +57,20 @@ from luxrelay.client.core.client import ClientCore
 from luxrelay.client.core.event_log import summarize
 from luxrelay.client.core.firms import RelayMemory
 from luxrelay.client.core.groups.connector import GroupConnector, JoinedStream
-from luxrelay.client.core.groups.job import Held, Job, Lease
+from luxrelay.client.core.groups.job import Job, MemberHandle, set_handle, set_leased
+from luxrelay.client.core.groups.job_queue import JobQueue, drain
+from luxrelay.client.core.groups.kept_packs import KeptPacks
+from luxrelay.client.core.groups.lease import Lease, LeasedJob, has_begun_pack, id_of
 from luxrelay.client.core.groups.prefetch import Prefetch
-from luxrelay.client.core.groups.queued import JobKey, KeptPacks, QueuedJob
-from luxrelay.client.core.groups.reports import FailedJob, Reports, drain
+from luxrelay.client.core.groups.reports import FailedJob, Reports
 from luxrelay.client.core.groups.state import MemberPhase, MemberState
-from luxrelay.client.core.message import MessageSource, TopicMessage
+from luxrelay.client.core.message import TopicMessage
 from luxrelay.client.core.owners.check import OwnerCheck
 from luxrelay.client.core.ports import ReadRelay
+from luxrelay.client.core.subscriptions.open_pack import RETURNED
 from luxrelay.client.core.topics import Topics
 from luxrelay.client.group import Group, milliseconds
-from luxrelay.client.values import Event, Message, Reconnected
+from luxrelay.client.values import Event, Reconnected
 from luxrelay.client.wire.events import StreamEvent
 from luxrelay.client.wire.groups import GroupStalled, JobDelivered, Revoked, Saved
 from luxrelay.errors import (
@@ -77,8 +80,10 @@ from luxrelay.errors import (
     ClientUnreachableError,
 )
 
-LINGER_S: Final = 0.005
-"""How long an acknowledgement waits for others to be sent with."""
+LINGER_S: Final = 0.05
+"""How long an acknowledgement waits for others while further jobs can begin."""
+_QUEUED_MAX: Final = 2 * LEASE_WINDOW_MAX
+"""A relay that sends more has ignored the window."""
 _FETCH_RETRY_MS: Final = 2000
 _CLOSE_S: Final = 5.0
 _INTERRUPTED_CLOSE_S: Final = 1.0
@@ -87,7 +92,7 @@ _INTERRUPTED_CLOSE_S: Final = 1.0
 class GroupMember(Activity):
     """One member of a consumer group, which takes jobs from the relay and settles them.
 
-    `take_here`, `finish`, `fail` and `progress` may be called in any thread.
+    `take_here`, `take_ready` and the methods that are given a job may be called in any thread.
 
     Args:
         core: The client.
@@ -134,26 +139,32 @@ class GroupMember(Activity):
         self._in_flight_max, self._owners = in_flight_max, OwnerCheck(core)
         self._link: JoinedStream | None = None
         self._lost: Disconnection | None = None
-        self._queue: deque[QueuedJob] = deque()
+        self._queue = JobQueue()
         self._packs = KeptPacks()
-        self._records_per_job = 1
-        self._is_wide = not in_flight_max
-        self._held: dict[JobKey, Held] = {}
+        self._held: dict[LeasedJob, tuple[float, Receiving]] = {}
+        """The jobs that the application has, each with when and by which call it was taken."""
+        self._unsuccessful: deque[LeasedJob] = deque()
+        """The jobs whose chains are still to be given back."""
         self._last_call = Receiving()
         """The last that has taken a message."""
-        self.jobs = WeakSet[Lease]()
+        self.jobs = WeakSet[MemberHandle]()
         """Not empty while the application refers to a job."""
-        self._lease: Callable[[], Lease | None] = lambda: None
+        self._handle: Callable[[], MemberHandle | None] = lambda: None
         self._monotonic = core.runtime.monotonic
         self.state = MemberState()
-        self._prefetch = Prefetch()
+        self._prefetch = Prefetch(in_flight_max)
         self._linger_until = math.inf
         """When the acknowledgements are sent that have come by then."""
+        self._acks_that_wake = 1
+        """The first starts the wait of `LINGER_S`, and half a window ends it."""
+        self._has_run_dry = False
+        """An acknowledgement has left no job to begin, so it does not wait for others."""
+        self._is_woken = False
         self._reports = Reports()
         self.ack_wait_s = WAIT_S
         """The group's, once it is joined."""
         self._due = Signal(core.runtime)
-        self._wake_from_thread: Callable[[], None] = lambda: None
+        self._schedule_wake: Callable[[], None] = lambda: None
         self.block_on: Callable[[Callable[[], Coroutine[Any, Any, None]]], None]
         """Runs a job on the loop while the calling thread waits; whoever opens this sets it."""
 
@@ -163,7 +174,7 @@ class GroupMember(Activity):
         Jobs that expire, as requests do at their deadline, need no topic for dead letters.
         """
         self._connector.needs_dead_letters = not jobs_expire
-        self._wake_from_thread = self._runtime.from_any_thread(self._wake)
+        self._schedule_wake = self._runtime.from_any_thread(self._wake)
         self._spawn(self._run)
         self._spawn(self._connector.placement.run)
         self._spawn(partial(summarize, self._on_event, self._runtime))
@@ -185,7 +196,7 @@ class GroupMember(Activity):
 
     async def take(self, timeout_s: float | None, receiving: Receiving) -> TopicMessage | None:
         """Return the next message; None after the timeout."""
-        self._pause_if_idle()
+        self._give_back_overdue()
         self.handled()
         state = self.state
         if state.asked():
@@ -193,7 +204,7 @@ class GroupMember(Activity):
         state.waiting += 1
         try:
             await self._runtime.sleep(0)
-            if (taken := self._next(receiving, self._monotonic())) is None:  # else no timer
+            if (taken := self._take_on_loop(receiving)) is None:  # else no timer
                 self._wake()  # the next payload may have to be fetched
                 taken = await self._wait_for_next(timeout_s, receiving)
             if taken is None:
@@ -210,53 +221,61 @@ class GroupMember(Activity):
     ) -> TopicMessage | None:
         with self._runtime.timeout(timeout_s):
             while self.state.phase is not MemberPhase.CLOSING and not self.closed:
-                if (taken := self._next(receiving, self._monotonic())) is not None:
+                if (taken := self._take_on_loop(receiving)) is not None:
                     return taken
                 await self._change()
         return None
+
+    def _take_on_loop(self, receiving: Receiving) -> TopicMessage | None:
+        now = self._monotonic()
+        first = self._queue.first
+        if first is not None and now >= first.until:
+            # The application was not busy, or `take` would have given these back.
+            for lease in self._queue.leases():
+                lease.until = max(lease.until, self._deadline(lease.arrived_at, now))
+        return self._take_for_caller(receiving, now)
 
     def hand_over(self, receiving: Receiving) -> None:
         """Do nothing: `take_here` has the whole queue."""
 
     def take_here(self, receiving: Receiving) -> TopicMessage | None:
         """Do as `take` does if a message is ready; None if only the loop can."""
-        state, now = self.state, self._monotonic()
-        if state.phase is not MemberPhase.ACTIVE or not self._queue or self._last_call.raised:
-            self._prefetch.stop(now)  # or the wait for the relay would count as work
+        if self.state.phase is not MemberPhase.ACTIVE or self._last_call.raised:
             return None
-        if now - state.returned_at >= state.hold_s(self.ack_wait_s):
-            return None
+        now = self._monotonic()
         self._end_last_message(now)
-        return self._next(receiving, now)
+        return self._take_for_caller(receiving, now)
 
-    def _next(self, receiving: Receiving, now: float) -> TopicMessage | None:
+    def _take_for_caller(self, receiving: Receiving, now: float) -> TopicMessage | None:
         if receiving.raised or 0 < self._in_flight_max <= len(self._held):
             return None
-        try:
-            taken = self._queue.popleft()
-        except IndexError:
-            return None
-        if (source := taken.source) is None:
-            self._queue.appendleft(taken)
-            return None
-        self._last_call = receiving
-        held = self._held[taken.key] = Held(taken, receiving)
-        self.state.returned_at = self._prefetch.started_at = now
-        if (index := taken.key[1]) is None:
-            index = taken.turn
-            self._records_per_job = taken.whole_records or 1
-        else:
-            self._records_per_job = 1
-        if not self._in_flight_max:
-            return source.message(index, TopicMessage, taken.message.late, taken.attempt)
-        job = source.message(index, Job, taken.message.late, taken.attempt)
-        job.belongs_to(self, held, self._lease() or self._new_lease())
-        return job
+        if (taken := self.take_ready(now, receiving)) is not None:
+            self._last_call = receiving
+            self._prefetch.taken_at = now
+        return taken
 
-    def _new_lease(self) -> Lease:
-        self.jobs.add(lease := Lease())
-        self._lease = ref(lease)
-        return lease
+    def take_ready(self, now: float, receiving: Receiving = RETURNED) -> TopicMessage | None:
+        """Return the next job if it can begin now; a worker's slot needs no more than this."""
+        state = self.state
+        if state.phase is MemberPhase.CLOSING or (job := self._queue.take(now)) is None:
+            return None
+        self._held[job] = now, receiving
+        state.returned_at = now
+        lease, index = job
+        source = lease.source
+        assert source is not None
+        attempt = lease.attempts.get(index, lease.attempt)
+        if not self._in_flight_max:
+            return source.message(index, TopicMessage, lease.late, attempt)
+        made = source.message(index, Job, lease.late, attempt)
+        set_handle(made, self._handle() or self._new_handle())
+        set_leased(made, job)
+        return made
+
+    def _new_handle(self) -> MemberHandle:
+        self.jobs.add(handle := MemberHandle(self))
+        self._handle = ref(handle)
+        return handle
 
     def handled(self) -> None:
         """Note that the application has done with the last message, or at least asks for more."""
@@ -264,80 +283,115 @@ class GroupMember(Activity):
         self._end_last_message(self._monotonic())
 
     def _requeue_unreceived(self) -> None:
-        for held in [each for each in list(self._held.values()) if each.receiving.raised]:
-            self._held.pop(held.delivered.key, None)
-            self._queue.appendleft(held.delivered)
+        for job, (_, receiving) in self._held.copy().items():
+            if receiving.raised and self._held.pop(job, None):
+                self._queue.ready.appendleft(job)
 
     def _end_last_message(self, now: float) -> None:
-        self._prefetch.stop(now)
-        if not self._in_flight_max:
-            for held in list(self._held.values()):
-                self.finish(held)
+        if self._in_flight_max:
+            self._prefetch.asked(now)
+        else:
+            for job in list(self._held):
+                self.finish(job, now)
 
-    def _settle(self, held: Held) -> bool:
-        """Return whether a delivery was still this member's, and end that."""
-        held.settled = True
+    def acknowledge(self, job: LeasedJob) -> None:
+        """Do as `finish` does for the application, whose calls may wait for this job's end."""
+        self.finish(job, self._monotonic())
+        if self.state.waiting:
+            self._wake_from_thread()
+
+    def finish(self, job: LeasedJob, now: float) -> None:
+        """Acknowledge a job whose caller takes the next; that counts also after its timeout."""
+        lease, index = job
+        acks = self._reports.acks
+        if (held := self._held.get(job)) is None:
+            if self._settle_late(job) and index >= lease.last_turn:
+                acks.append(job)
+                self._wake_from_thread()
+            return
+        self._prefetch.job_time.add(now - held[0])
+        if index < lease.last_turn:
+            self._queue_next_record(job, now)
+            return
+        acks.append(job)  # first, so that a new stream does not release it
+        self._held.pop(job, None)
+        queue = self._queue
+        if lease.earlier:
+            queue.succeed(job)
+        if not queue.ready:
+            self._has_run_dry = True
+            self._wake_from_thread()
+        elif len(acks) >= self._acks_that_wake and not self._is_woken:
+            self._wake_from_thread()
+
+    def _settle_late(self, job: LeasedJob) -> bool:
+        """Return whether a job that is not held was unsettled, and end that."""
+        lease, index = job
+        if index not in lease.taken_back:
+            return False
+        lease.taken_back.discard(index)
         if self.closed:
             LOG.warning("a job of group %s was settled after closing, and runs again", self._name)
-        key = held.delivered.key
-        return self._held.get(key) is held and self._held.pop(key, None) is not None
+        return True
 
-    def finish(self, held: Held) -> None:
-        """Acknowledge a delivery; that counts also after its timeout."""
-        if held.settled:
-            return
-        job, reports = held.delivered, self._reports
-        if job.key[1] is None and job.turn + 1 < job.whole_records:
-            self._queue_next_record(held)
-            return
-        reports.acks.append(job.key)  # first, so that a new stream does not release it
-        self._settle(held)
-        # The first starts the wait of `LINGER_S`, and half a window ends it.
-        count = len(reports.acks)
-        starts_wait = count == 1 and self._linger_until == math.inf
-        if self.state.waiting or starts_wait or count == (reports.window + 1) // 2:
-            self._wake_from_thread()
+    def _take_back(self, job: LeasedJob) -> bool:
+        """Return whether the application had a job, which is now no longer this member's."""
+        if was_held := self._held.pop(job, None) is not None:
+            job[0].taken_back.add(job[1])
+        return was_held
 
-    def _queue_next_record(self, held: Held) -> None:
+    def _queue_next_record(self, job: LeasedJob, now: float) -> None:
         """Go on in a whole pack, unless the relay has taken it back."""
-        if not self._settle(held):
+        if self._held.pop(job, None) is None:
             return
-        following = replace(held.delivered, turn=held.delivered.turn + 1)
-        if (now := self._runtime.monotonic()) >= following.progress_at + self.ack_wait_s / 4:
-            following.progress_at = now
-            self._reports.progress[following.content_id] = None
-        self._queue.appendleft(following)
+        lease, index = job
+        lease.until = math.inf
+        if now >= lease.progress_at + self.ack_wait_s / 4:
+            lease.progress_at = now
+            self._reports.progress[id_of(job)] = None
+        self._queue.ready.appendleft((lease, index + 1))
         self._wake_from_thread()
 
-    def fail(self, held: Held, delay_ms: int | None, error: str = "") -> None:
+    def _end_without_success(self, job: LeasedJob) -> bool:
+        """Return whether a job was still this member's, and end that."""
+        if (held := self._held.pop(job, None)) is None:
+            self._settle_late(job)
+            return False
+        self._prefetch.job_time.add(self._monotonic() - held[0])
+        if job[0].earlier:
+            self._unsuccessful.append(job)
+        return True
+
+    def fail(self, job: LeasedJob, delay_ms: int | None, error: str = "") -> None:
         """Have a message delivered again after a delay, or with None made a dead letter."""
-        if not held.settled and self._settle(held):
-            if held.delivered.whole_records:
-                which = f"record {held.delivered.turn} failed, and no later one of its pack ran"
+        if self._end_without_success(job):
+            lease, index = job
+            if not lease.has_records and lease.source and lease.source.is_pack:
+                which = f"record {index} failed, and no later one of its pack ran"
                 error = f"{which}: {error}"[:ERROR_CHARS_MAX] if error else which
-            self._reports.failures.append(FailedJob(held.delivered.content_id, delay_ms, error))
+            self._reports.failures.append(FailedJob(id_of(job), delay_ms, error))
             self._wake_from_thread()
 
-    def release(self, held: Held) -> None:
+    def release(self, job: LeasedJob) -> None:
         """Give a message back without an attempt."""
-        if not held.settled and self._settle(held):
-            self._reports.returned.append(held.delivered.content_id)
+        if self._end_without_success(job):
+            self._reports.returned.append(id_of(job))
             self._wake_from_thread()
 
-    def holds(self, held: Held) -> bool:
-        """Return whether a delivery is still this member's."""
-        return self._held.get(held.delivered.key) is held
+    def holds(self, job: LeasedJob) -> bool:
+        """Return whether a job is still this member's."""
+        return job in self._held
 
-    def progress(self, held: Held) -> None:
-        """Have the timeout of a delivery started again."""
-        if self.holds(held):
-            self._reports.progress[held.delivered.content_id] = None
+    def progress(self, job: LeasedJob) -> None:
+        """Have the timeout of a job started again."""
+        if self.holds(job):
+            self._reports.progress[id_of(job)] = None
             self._wake_from_thread()
 
     def progress_of_all(self) -> None:
         """Do as `progress` does for whatever the application has."""
-        for held in list(self._held.values()):
-            self.progress(held)
+        for job in list(self._held):
+            self.progress(job)
 
     async def ack(self) -> None:
         """Do as `handled` does, and wait until the relay has saved all acknowledgements."""
@@ -356,9 +410,8 @@ class GroupMember(Activity):
         if not self._held:
             hint = "call it once, after receive and instead of ack"
             raise ClientArgumentError("no message is unacknowledged", where="nak", hint=hint)
-        self._prefetch.stop(self._monotonic())
-        for held in list(self._held.values()):
-            self.fail(held, delay_ms)
+        for job in list(self._held):
+            self.fail(job, delay_ms)
 
     async def _flush(self, wait_s: float) -> bool:
         report_id = self._reports.request_sync()
@@ -374,11 +427,11 @@ class GroupMember(Activity):
         self._changes.notify()
         failed = isinstance(error, Exception) or (isinstance(error, SystemExit) and error.code)
         self._requeue_unreceived()
-        for held in list(self._held.values()):
+        for job in list(self._held):
             if failed:
-                self.fail(held, 0)
-            elif self._held.pop(held.delivered.key, None):
-                self._reports.releases[held.delivered.content_id] = 0
+                self.fail(job, 0)
+            elif self._take_back(job):
+                self._reports.releases[id_of(job)] = 0
         # Only on a connection does the relay learn that a returned job has not failed.
         reports = self._reports
         wait_s = LEASE_S if reports.has_unconfirmed_returns else _CLOSE_S
@@ -393,16 +446,51 @@ class GroupMember(Activity):
         if count := self._reports.unconfirmed_acks:
             LOG.warning("%d acknowledgements were not confirmed; their messages may repeat", count)
 
+    def _wake_from_thread(self) -> None:
+        if not self._is_woken:
+            self._is_woken = True
+            self._schedule_wake()
+
     def _wake(self) -> None:
+        self._is_woken = False
         self._due.notify()
         if self.state.waiting:
             self._changes.notify()
 
     # The window.
 
-    def _pause_if_idle(self) -> None:
-        if self.state.is_idle(self._monotonic(), self.ack_wait_s, has_jobs=bool(self._held)):
+    def use_slots(self, slots: int) -> None:
+        """Keep so many threads or tasks of a worker busy, which each run one job at a time."""
+        self._prefetch.slots = slots
+
+    def _wanted_window(self) -> int:
+        if not self.state.wants_messages:
+            return 0
+        window_max = LEASE_WINDOW_MAX if self._reports.has_leases else WIDE_WINDOW_MAX
+        return self._prefetch.window(len(self._held), self.state.waiting, window_max)
+
+    def _deadline(self, arrived_at: float, now: float) -> float:
+        """Return until when the jobs of a lease may begin, well before the relay's timeout."""
+        return min(now + self.state.hold_s(self.ack_wait_s), arrived_at + self.ack_wait_s / 2)
+
+    def _give_back_overdue(self) -> None:
+        """Give back the jobs that will not begin soon, or never."""
+        state, now = self.state, self._monotonic()
+        if state.is_idle(now, self.ack_wait_s, has_jobs=bool(self._held)):
             self._pause()
+        elif self._queue.has_overdue_chain(now) or self._is_first_overdue(now):
+            self._prefetch.doubt()
+            self._release_queue()
+        if self._unsuccessful:
+            chains = (lease.chained_after(index) for lease, index in drain(self._unsuccessful))
+            self._give_back(set[LeasedJob]().union(*chains).__contains__)
+
+    def _is_first_overdue(self, now: float) -> bool:
+        if (first := self._queue.first) is None or now < first.until:
+            return False
+        polls = self.state.phase is MemberPhase.POLLING and not self._held
+        is_busy = not (self.state.waiting or polls)
+        return is_busy or now >= self._deadline(first.arrived_at, now)
 
     def _pause(self) -> None:
         self.state.pause()
@@ -410,39 +498,20 @@ class GroupMember(Activity):
         self._release_queue()
 
     def _release_queue(self) -> None:
-        released = self._drain_queue(keep_begun=self.state.phase is not MemberPhase.CLOSING)
-        self._reports.releases |= {each.content_id: 0 for each in released}
+        closes = self.state.phase is MemberPhase.CLOSING
+        self._give_back(lambda job: closes or not has_begun_pack(job))
 
-    def _drain_queue(self, *, keep_begun: bool) -> list[QueuedJob]:
-        """Remove and return the queued jobs; a whole pack that went back would begin again."""
-        jobs = list(drain(self._queue))
-        self._queue.extend(each for each in jobs if keep_begun and each.turn)
-        return [each for each in jobs if not (keep_begun and each.turn)]
-
-    def _wanted_window(self) -> int:
-        if not self.state.wants_messages:
-            return 0
-        ahead = self._prefetch.ahead // self._records_per_job
-        if self._in_flight_max:
-            ahead = len(self._held) + max(ahead, self.state.waiting)
-            if self._is_wide:  # its free slots wait in turn, so only one of them is counted
-                ahead = max(ahead, self._in_flight_max)
-        most = self._in_flight_max or WINDOW_MAX
-        if self._prefetch.ahead > most and self._is_wide:
-            most = WIDE_WINDOW_MAX
-        return max(1, min(ahead, most))
-
-    def widen(self) -> None:
-        """Keep all slots of a worker busy, and fetch beyond them while its handler is fast."""
-        self._is_wide = True
+    def _give_back(self, leaves: Callable[[LeasedJob], bool]) -> None:
+        if jobs := self._queue.remove(leaves):
+            self._reports.unbegun += jobs
+            self._wake()
 
     # The stream.
 
     def _holding(self) -> list[ContentId]:
         failed = [each.content_id for each in list(self._reports.failures)]
-        begun = [each.content_id for each in list(self._queue) if each.turn]
-        held = [id_of_job(*key) for key in list(self._held)]
-        return list(dict.fromkeys([*held, *begun, *failed]))[:WINDOW_MAX]
+        begun = [*list(self._held), *filter(has_begun_pack, list(self._queue.ready))]
+        return list(dict.fromkeys([*map(id_of, begun), *failed]))[:WINDOW_MAX]
 
     async def _run(self) -> None:
         link = await self._connector.connect()
@@ -475,7 +544,9 @@ class GroupMember(Activity):
             self._lost = Disconnection(
                 self._runtime.wall_ms(), f"it is rejoining the group {self._name}"
             )
-            self._drain_queue(keep_begun=True)
+            # A new queue, since another thread may still return a job to the old one.
+            old, self._queue = self._queue, JobQueue()
+            self._queue.ready.extend(filter(has_begun_pack, old.remove(lambda _: True)))
             self._packs = KeptPacks()
             self._reports.stream_ended()
 
@@ -510,28 +581,30 @@ class GroupMember(Activity):
         await self._owners.settle([message], arrived_at)
         if (refused := self._owners.refusal(message)) is None:
             return False
-        if len(self._reports.failures) > 2 * WIDE_WINDOW_MAX:
+        if len(self._reports.failures) > _QUEUED_MAX:
             raise ClientRemoteError("more messages than were asked for", where=self._name)
-        for key in self._new_keys(job):
-            content_id = id_of_job(*key)
+        lease = Lease(job, arrived_at)
+        repeats = self._repeats(lease)
+        for content_id in (id_of(each) for each in lease.jobs() if each not in repeats):
             error = f"{REFUSED_JOB}{refused.reason}"
             self._reports.failures.append(FailedJob(content_id, None, error))
             self._on_event(replace(refused, content_id=content_id))
         return True
 
-    def _new_keys(self, job: JobDelivered) -> list[JobKey]:
-        """Leave out what the application has from an earlier delivery, since it settles both."""
-        keys = zip(repeat(job.message.header.content_id), job.records)
-        return [key for key in keys if key not in self._held]
+    def _repeats(self, lease: Lease) -> set[LeasedJob]:
+        """Return the jobs that the application has from an earlier delivery; it settles both."""
+        content_id = lease.message.header.content_id
+        return {
+            (lease, index if lease.has_records else 0)
+            for other, index in list(self._held)
+            if other.message.header.content_id == content_id
+            and other.has_records == lease.has_records
+            and (not lease.has_records or index in lease.indexes)
+        }
 
     def _apply(self, event: StreamEvent) -> None:
         if isinstance(event, JobDelivered):
-            if len(self._queue) > 2 * WIDE_WINDOW_MAX:
-                raise ClientRemoteError("more messages than were asked for", where=self._name)
-            message, attempt = event.message, event.attempt
-            # This raises here, where the relay can still be left.
-            source = self._source_for(message, event.records)
-            self._queue += [QueuedJob(message, attempt, x, source) for x in self._new_keys(event)]
+            self._add(Lease(event, self._monotonic()))
         elif isinstance(event, Saved):
             self._reports.saved(event.report_id)
         elif isinstance(event, Revoked):
@@ -539,82 +612,98 @@ class GroupMember(Activity):
         elif isinstance(event, GroupStalled):
             self._on_event(event.blocked)
 
-    def _source_for(self, message: Message, records: Sequence[int | None]) -> MessageSource | None:
-        topic = self._topics.of(message)
-        return self._packs.source_for(message, records, topic, self._core.bound_network)
+    def _add(self, lease: Lease) -> None:
+        if len(self._queue) > _QUEUED_MAX:
+            raise ClientRemoteError("more messages than were asked for", where=self._name)
+        self._supply(lease)  # this raises here, where the relay can still be left
+        jobs = lease.jobs()
+        if repeats := self._repeats(lease):
+            jobs = [each for each in jobs if each not in repeats]
+            self._unsuccessful.extend(repeats)  # what follows them would wait in vain
+        self._queue.ready.extend(jobs)
 
-    def _supply(self, job: QueuedJob) -> None:
-        job.source = self._source_for(job.message, [job.key[1]])
+    def _supply(self, lease: Lease) -> None:
+        """Give a lease its payload, if that has come."""
+        message = lease.message
+        records = lease.indexes if lease.has_records else None
+        topic = self._topics.of(message)
+        if source := self._packs.source_for(message, records, topic, self._core.bound_network):
+            now = lease.arrived_at = self._monotonic()
+            lease.supply(source, self._deadline(now, now))
+            self._prefetch.records_per_job = lease.last_turn + 1
 
     def _revoke(self, ids: frozenset[ContentId] | None) -> None:
-        queued = list(drain(self._queue))
+        revoked = self._queue.remove(lambda job: ids is None or id_of(job) in ids)
         if ids is not None:
-            self._queue.extend(x for x in queued if x.content_id not in ids)
-            for key in [each for each in list(self._held) if id_of_job(*each) in ids]:
-                self._held.pop(key, None)
+            held = [job for job in list(self._held) if id_of(job) in ids]
+            self._unsuccessful.extend([*filter(self._take_back, held), *revoked])
         self._reports.window = 0
 
     async def _write(self, link: JoinedStream) -> NoReturn:
         state, reports = self.state, self._reports
         reports.stream_began(link.joined)
         while True:
+            self._is_woken = False  # also if Ctrl-C has kept a thread from scheduling its call
             now = self._monotonic()
-            self._pause_if_idle()
-            if self._prefetch.is_too_many(len(self._queue), self._wanted_window()):
-                self._release_queue()
+            hold_s = state.hold_s(self.ack_wait_s)
+            linger_s = min(LINGER_S, self.ack_wait_s / 8)
+            self._give_back_overdue()
             if self._is_report_due() or (reports.acks and self._linger_until <= now):
+                has_acks = bool(reports.acks)
+                self._has_run_dry = False
+                frame = reports.next_frame(self._wanted_window(), self._prefetch.chained)
                 # More will follow, and this way the first of them need not wake the loop.
-                self._linger_until = now + LINGER_S if reports.acks else math.inf
-                await link.stream.send(reports.next_frame(self._wanted_window()))
+                self._linger(now + linger_s if has_acks else math.inf)
+                await link.stream.send(frame)
                 continue
             if self._linger_until <= now:
-                self._linger_until = math.inf
+                self._linger(math.inf)
             if reports.acks:  # only after that, or one that has just come could wait for long
-                self._linger_until = min(self._linger_until, now + LINGER_S)
-            check_s = state.hold_s(self.ack_wait_s) / 2 if state.wants_messages else math.inf
+                self._linger(min(self._linger_until, now + linger_s))
+            check_s = hold_s / 2 if state.wants_messages else math.inf
             await self._due.wait(min(self._linger_until - now, check_s))
+
+    def _linger(self, until: float) -> None:
+        self._linger_until = until
+        self._acks_that_wake = 1 if until == math.inf else (self._reports.window + 1) // 2
 
     def _is_report_due(self) -> bool:
         state, reports = self.state, self._reports
         if reports.is_urgent or state.wants_messages != bool(reports.window):
             return True
-        starved = self._in_flight_max and state.waiting and not self._queue
+        starved = self._in_flight_max and state.waiting and not self._queue.ready
         if starved and self._wanted_window() > reports.window:
             return True
-        return bool(reports.acks) and (2 * len(reports.acks) >= reports.window or not self._queue)
+        is_dry = self._has_run_dry or not self._queue
+        return bool(reports.acks) and (is_dry or 2 * len(reports.acks) >= reports.window)
 
     async def _fetch(self, link: JoinedStream) -> NoReturn:
-        """Fetch the payload of the next message if the relay has sent only its header."""
+        """Fetch the payload of the next lease if the relay has sent only its header."""
         while True:
-            try:
-                first = self._queue[0]
-            except IndexError:
-                first = None
+            first = self._queue.first
             if first is None or first.source is not None:
                 await self._changes.wait()
                 continue
-            self._supply(first)  # an earlier record of its pack may have fetched that
-            if first.source is not None:
-                self._changes.notify()
-                continue
-            header = first.message.header
-            if unverifiable(header):
-                # A failed attempt: another member may verify it, or it becomes a dead letter.
-                LOG.warning(
-                    "refused message %d: its KZG commitment needs luxrelay[kzg]", header.seq
-                )
-                with suppress(ValueError):
-                    self._queue.remove(first)
-                    self._reports.failures.append(FailedJob(first.content_id, _FETCH_RETRY_MS))
-                self._due.notify()
-                self._changes.notify()
-                continue
-            if (blob := await self._connector.payload(link, header)) is None:
-                with suppress(ValueError):  # it was revoked or released meanwhile
-                    self._queue.remove(first)
-                    self._reports.releases[first.content_id] = _FETCH_RETRY_MS
-                self._due.notify()
-            else:
-                first.message = replace(first.message, blob=blob)
-                self._supply(first)
+            self._supply(first)  # an earlier lease of its pack may have fetched that
+            if first.source is None:
+                await self._fetch_payload(link, first)
+            self._due.notify()
             self._changes.notify()
+
+    async def _fetch_payload(self, link: JoinedStream, lease: Lease) -> None:
+        header = lease.message.header
+        if unverifiable(header):
+            # A failed attempt: another member may verify it, or it becomes a dead letter.
+            LOG.warning("refused message %d: its KZG commitment needs luxrelay[kzg]", header.seq)
+            self._reports.failures.extend(
+                [FailedJob(x, _FETCH_RETRY_MS) for x in self._drop(lease)]
+            )
+        elif (blob := await self._connector.payload(link, header)) is None:
+            self._reports.releases |= dict.fromkeys(self._drop(lease), _FETCH_RETRY_MS)
+        else:
+            lease.message = replace(lease.message, blob=blob)
+            self._supply(lease)
+
+    def _drop(self, lease: Lease) -> list[ContentId]:
+        """Remove a lease's jobs that were not revoked or released meanwhile; return their ids."""
+        return list(map(id_of, self._queue.remove(lambda job: job[0] is lease)))

@@ -1,18 +1,12 @@
-"""`QueuedJob`, a delivery that waits for the application, and `KeptPacks`, which has its record.
+"""`KeptPacks`: the packs that a member has got lately, which the relay does not send again."""
 
-A relay usually delivers each record of a pack as a job. One that cannot delivers the pack *whole*.
-Its records then run in turn under the pack's id, which is acknowledged only with the last one.
-"""
-
-import math
 from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import Final, cast
+from typing import Final
 
 from luxrelay.bus import ContentId
-from luxrelay.bus.model.groups import WINDOW_MAX, id_of_job
+from luxrelay.bus.model.groups import WINDOW_MAX
 from luxrelay.bus.records.excerpt import Excerpt
 from luxrelay.bus.records.recent_packs import PACKS_KEPT_BYTES, RecentPacks
 from luxrelay.client.core.message import MessageSource
@@ -22,35 +16,6 @@ from luxrelay.errors import ClientRemoteError, ProofError
 _KEPT_BYTES_MAX: Final = PACKS_KEPT_BYTES * 4 // 3
 """More than a relay counts on, since excerpts and fetched blobs take room here too."""
 _UNPACKED_MIN: Final = 16
-
-type JobKey = tuple[ContentId, int | None]
-"""A message, and the index of a record of it. Unlike a job's id it costs nothing to make."""
-
-
-@dataclass(slots=True, eq=False)
-class QueuedJob:
-    """A message, or a record of one."""
-
-    message: Message
-    attempt: int
-    key: JobKey
-    source: MessageSource | None = None
-    """None until its payload is here."""
-    turn: int = 0
-    """How many records of a whole pack are done."""
-    progress_at: float = -math.inf
-    """When that was last reported, in monotonic seconds."""
-
-    @property
-    def content_id(self) -> ContentId:
-        """The id by which it is reported."""
-        return id_of_job(*self.key)
-
-    @property
-    def whole_records(self) -> int:
-        """How many records it has, if it is a whole pack; else 0."""
-        source = self.source
-        return len(source.indexes) if self.key[1] is None and source and source.is_pack else 0
 
 
 class KeptPacks:
@@ -63,20 +28,19 @@ class KeptPacks:
         """Rows take several times the memory of a blob, so this grows only with the need."""
 
     def source_for(
-        self, message: Message, records: Sequence[int | None], topic: str, bound_network: str
+        self, message: Message, records: Sequence[int] | None, topic: str, bound_network: str
     ) -> MessageSource | None:
         """Return the source of the jobs of one delivery; None if its payload has to be fetched.
 
         Raises:
             ClientRemoteError: the message has no such record.
         """
-        if records[0] is None:
+        if records is None:
             if (payload := message.payload) is None:
                 return None
             return MessageSource(message.header, payload, topic, bound_network)
         source = self._source_of(message, topic, bound_network)
-        indexes = cast("Sequence[int]", records)
-        if source is not None and not (source.is_pack and _has(source.indexes, indexes)):
+        if source is not None and not (source.is_pack and _has(source.indexes, records)):
             where = f"sequence {message.header.seq}"
             raise ClientRemoteError("a job is no record of its message", where=where)
         return source
