@@ -6,6 +6,7 @@ from hashlib import sha256
 from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.bus.policy import default_policy_hash
 from luxrelay.bus.rules.validity import follows, judge
+from luxrelay.node.cluster.link.links import PeerLinks
 from luxrelay.node.cluster.refill import StartupRefill
 from luxrelay.node.cluster.tables.copies import TableCopies
 from luxrelay.node.cluster.tables.streams import TableStreams
@@ -16,7 +17,7 @@ from luxrelay.node.store.tables.tables import TableRules
 
 
 def tables_of(
-    base: BaseParts, fitness: FitnessMonitor, refill: StartupRefill
+    base: BaseParts, fitness: FitnessMonitor, refill: StartupRefill, links: PeerLinks
 ) -> tuple[TableService, TableStreams]:
     """Return them, have the store keep its tables, and add their step to the refill."""
     config, store, clock_ms = base.config, base.store, base.clock.now_ms
@@ -61,6 +62,8 @@ def tables_of(
         meter=base.meters.peers,
         patterns=settings.patterns,
         partners_wait_s=config.sync_limits.refill_wait_ms / 1000,
+        log_refilled=links.first_comparisons,
+        clock_ms=clock_ms,
     )
     refill.add("tables", streams.attempt, passive=True)
     service = TableService(

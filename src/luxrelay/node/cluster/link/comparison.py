@@ -6,7 +6,6 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from luxrelay.bus import NamespaceId
-from luxrelay.bus import constants as c
 from luxrelay.errors import StoreError
 from luxrelay.node.cluster.link import wire
 from luxrelay.node.cluster.link.backlog import PeerBacklog
@@ -14,8 +13,6 @@ from luxrelay.node.cluster.link.calls import PeerCalls
 from luxrelay.node.cluster.link.parts import StreamParts
 from luxrelay.node.cluster.link.wire import Entry, Kind
 
-_END: Final = c.MAX_U64.to_bytes(8, "big")
-"""A wrong clock may have dated messages in the future."""
 _PARTS: Final = 4
 _LISTED: Final = 64
 """A range of so few messages is listed, not divided."""
@@ -51,8 +48,11 @@ class Comparison:
         self._parts.metrics.comparisons += 1
         after = compared = from_ms.to_bytes(8, "big")
         try:
-            while after != _END:
-                rows, last = await self._calls.in_thread(partial(self._page, after))
+            # The backlog has whatever is stored from now on. To follow that here too would keep
+            # the peer unready for as long as the senders are faster than the comparison.
+            end = await self._calls.in_thread(self._parts.store.timeline_end)
+            while after < end:
+                rows, last = await self._calls.in_thread(partial(self._page, after, end))
                 if rows:
                     # A page's own bounds may be keys of topics that the peer must not know of.
                     begin, compared = max(compared, rows[0][1][:8]), rows[-1][1]
@@ -66,10 +66,10 @@ class Comparison:
             raise
         return True
 
-    def _page(self, after: bytes) -> tuple[_Rows, bytes]:
+    def _page(self, after: bytes, end: bytes) -> tuple[_Rows, bytes]:
         """Return parent and key of the next messages that the peer wants, and where they end."""
         parts = self._parts
-        rows, last = parts.store.timeline(after, _END, wire.ENTRIES_MAX, parts.clock_ms())
+        rows, last = parts.store.timeline(after, end, wire.ENTRIES_MAX, parts.clock_ms())
         wanted = self._backlog.terms({parent for parent, _ in rows}, time.monotonic())
         return [each for each in rows if each[0] in wanted], last
 

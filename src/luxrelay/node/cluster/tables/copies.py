@@ -135,7 +135,7 @@ class TableCopies:
                 # It may have withdrawn a repeat, whose original another peer has listed before.
                 table.peer_restarts += listing.restart
                 tables.take_floors(table, listing.erased, now_ms)
-            lacking = [x for x in listing.entries if not feed.keeps(table, x.content_id, x.records)]
+            lacking = [x for x in listing.entries if x.records & ~table.kept_of(x.content_id)]
             # What the log has whole was folded, and newer records have replaced it since.
             is_logged = partial(tables.is_logged, now_ms=now_ms)
             numbers = [x.number for x in lacking if not (has_log and is_logged(x.content_id))]

@@ -8,7 +8,7 @@ compares everything.
 
 import json
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
@@ -19,6 +19,7 @@ from luxrelay.base.limits.cost import Payer, Price, price_of_bytes
 from luxrelay.base.limits.metering import PAYER
 from luxrelay.base.limits.peer_meter import PeerMeter, peer_payer
 from luxrelay.base.parsing.text import parse_json
+from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.bus.topics.patterns import is_name
 from luxrelay.errors import FrameError, StoreError
 from luxrelay.gossip import PeerId
@@ -56,6 +57,8 @@ class _Peer:
     tables: dict[str, _Followed] = field(default_factory=dict)
     compared: tuple[str, ...] | None = None
     """The settings under which all its tables were last read to their ends."""
+    awaits_log: bool = False
+    """Whether the links' first comparisons are still bringing most of its entries."""
     declines: bool = False
     fault: str = ""
     """Why this relay cannot store its entries."""
@@ -73,6 +76,8 @@ class TableStreams:
         meter: A partner pays for the work that it causes.
         patterns: Returns the names and patterns of the topics with a table.
         partners_wait_s: How long a start waits for partners, who could go on for ever.
+        log_refilled: Waits while the links bring what the log has missed before the start.
+        clock_ms: Unix milliseconds.
     """
 
     def __init__(
@@ -84,7 +89,11 @@ class TableStreams:
         meter: PeerMeter,
         patterns: Callable[[], tuple[str, ...]],
         partners_wait_s: float,
+        log_refilled: Callable[[], Awaitable[None]],
+        clock_ms: Callable[[], int],
     ) -> None:
+        self._log_refilled = log_refilled
+        self._clock_ms = clock_ms
         self._host = host
         self._copies = copies
         self._membership = membership
@@ -139,6 +148,7 @@ class TableStreams:
             )
         )
         progressed, self._has_progressed = self._has_progressed, False
+        progressed |= any(each.awaits_log for each in peers.values())
         if not left:
             return Attempt()
         unserved = all(each.compared is None for each in peers.values())
@@ -162,6 +172,9 @@ class TableStreams:
             await OutboundStream(self._host, peer, [wire.TABLES], talk, ended=ended).keep()
 
     async def _talk(self, state: _Peer, stream: RelayStream) -> Obstacle:
+        state.awaits_log = True
+        await self._log_refilled()  # or each peer would send those messages once more
+        state.awaits_log = False
         revision, relist_at = 0, 0.0
         while True:
             patterns = self._patterns()
@@ -214,10 +227,14 @@ class TableStreams:
         state.fault = fault
 
     async def _compare(self, stream: RelayStream, name: str, followed: _Followed) -> None:
+        """Read a peer's feed as far as it reaches now; a busy one would never end."""
         copies, peer = self._copies, stream.peer
-        while followed.is_due or followed.epoch != copies.epoch_of(name):
+        until_ms = self._clock_ms() + LIVE_TOLERANCE_MS
+        is_new_traffic = False
+        while (followed.is_due and not is_new_traffic) or followed.epoch != copies.epoch_of(name):
             if followed.epoch != (epoch := copies.epoch_of(name)):
                 followed.cursor, followed.epoch, followed.is_due = "", epoch, True
+                is_new_traffic = False
             listing = wire.listing_of(await self._call(stream, topic=name, cursor=followed.cursor))
             numbers = await self._work.wait_and_run(partial(copies.lacking, peer, name, listing))
             while numbers:
@@ -225,6 +242,7 @@ class TableStreams:
                 entries, looked = wire.entries_of(answer)
                 await self._work.wait_and_run(partial(copies.take, peer, name, entries))
                 numbers = numbers[looked:]
+                is_new_traffic |= any(each.header.timestamp > until_ms for each in entries)
                 # One listing may stand for a gigabyte.
                 self._has_progressed |= bool(entries) and peer in self._membership.cluster
             followed.cursor, followed.is_due = listing.cursor, listing.more

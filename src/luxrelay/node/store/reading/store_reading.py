@@ -536,6 +536,12 @@ class StoreReading:
             ]
         return found, read[-1][0] if len(read) == rows else last
 
+    def timeline_end(self) -> bytes:
+        """Return the last key of the time index; empty if it has none."""
+        with self._gate.passage():
+            last = list(islice(self._ledger.slices.scan_back(layout.TIMES, b"", b""), 1))
+        return last[0][0] if last else b""
+
     @property
     def lanes(self) -> int:
         """The number of lanes that have messages; reads no disk."""

@@ -163,13 +163,6 @@ def without_replaced(
     return list(map(served, entries))
 
 
-def keeps(table: TopicTable, content_id: ContentId, records: int) -> bool:
-    """Return whether a table keeps some records of a message."""
-    end = table.get(rows.NUMBERS, content_id)
-    value = None if end is None else table.get(rows.FEED, end)
-    return value is not None and not records & ~EntryRow.decode(value).kept
-
-
 def key_row(table: TopicTable, name: bytes) -> KeyRow:
     """Return what a table keeps of the key with a hash."""
     value = table.get(rows.KEYS, name)

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 
-from luxrelay.bus import MsgHeader, NamespaceId, lane
+from luxrelay.bus import ContentId, MsgHeader, NamespaceId, lane
 from luxrelay.bus.header import check_wire_blob
 from luxrelay.bus.records.excerpt import Excerpt
 from luxrelay.bus.records.pack import RECORDS_MAX
@@ -135,6 +135,12 @@ class TopicTable:
         if (value := self.get(rows.FEED, number_bytes(number))) is None:
             raise rows.corrupt("an entry of a table")
         return EntryRow.decode(value)
+
+    def kept_of(self, content_id: ContentId) -> int:
+        """Return the bits of the records that it keeps of a folded message; it needs no lock."""
+        end = self.get(rows.NUMBERS, content_id)
+        value = None if end is None else self.get(rows.FEED, end)
+        return 0 if value is None else EntryRow.decode(value).kept
 
     def first_due_ms(self) -> int:
         """Return what `due_ms` has to be."""

@@ -8,6 +8,8 @@ like any other, so a relay that returns with an older one changes nothing.
 *An erased record raises its key's floor*, so it uncovers no older one.
 *A repeat is proven by its original*, which the key keeps while the repeat would be the newest. So a
 peer that has only the repeat learns that from a signed record, and believes nobody.
+*A message may come several times*, from the log and from each peer. A record that the table keeps
+is not merged again, since that would change nothing and cost more than the first time.
 *An entry is parked* while it is dated ahead or the policy refuses it, and replaces nothing then.
 *A kept record is withdrawn* if it turns out to be refused or a repeat. What it has replaced is gone
 from the table, so the log is read again, and the peers are asked again.
@@ -76,6 +78,8 @@ class TableWrite:
         self.state = replace(table.state, id_rows=dict(table.state.id_rows))
         self._batch = table.database.batch()
         self._entries: dict[int, OpenEntry] = {}
+        self._merging: dict[ContentId, int] = {}
+        """The bits of the records that this write merges, or finds kept."""
         self._offered: dict[bytes, list[_Record]] = {}
         self._floors: dict[bytes, bytes] = {}
         self._repeats: dict[bytes, dict[bytes, bytes]] = {}
@@ -113,7 +117,7 @@ class TableWrite:
         header, terms = entry.header, self._terms
         row.present = entry.count
         row.cut_at = row.present // 2
-        records = among(entry.records, row.kept & ~self._erased(entry, terms.erasures))
+        offered = row.kept & ~self._erased(entry, terms.erasures)
         row.kept = 0
         if header.timestamp <= terms.deleted_ms:
             return
@@ -122,9 +126,12 @@ class TableWrite:
         elif header.timestamp > terms.now_ms + AHEAD_MS:
             entry.parked_until_ms = header.timestamp - AHEAD_MS
         else:
-            self._offer(entry, records)
+            known = self._merging.get(header.content_id) or self._table.kept_of(header.content_id)
+            self._merging[header.content_id] = known | offered
+            if new := offered & ~known:
+                self._offer(entry, among(entry.records, new))
             return
-        row.kept = bitmap_of(each[0] for each in records)
+        row.kept = bitmap_of(each[0] for each in among(entry.records, offered))
 
     def without_erased(self, new: TableEntry) -> TableEntry | None:
         """Return what orders leave of an entry that is not yet in the feed."""

@@ -45,8 +45,11 @@ class Peer:
         return call()
 
 
-def compared(lacking):
-    store = SimpleNamespace(timeline=lambda _, end, *__: ([(TOPIC, x) for x in KEYS], end))
+def compared(lacking, store=None):
+    store = store or SimpleNamespace(
+        timeline=lambda _, end, *__: ([(TOPIC, x) for x in KEYS], end),
+        timeline_end=lambda: KEYS[-1],
+    )
     parts = SimpleNamespace(store=store, metrics=StreamMetrics(), clock_ms=lambda: 0)
     backlog = SimpleNamespace(selection=True, terms=lambda topics, _: topics)
     peer = Peer(lacking)
@@ -77,3 +80,15 @@ def test_one_offer_has_all_that_a_page_lacks_in_order_and_the_rest_is_confirmed(
     assert set(lacking) <= set(offered)
     assert offered == sorted(offered)
     assert sorted(offered + peer.confirmed) == list(PAGE)
+
+
+def test_it_ends_although_messages_are_stored_faster_than_it_sends_them():
+    keys = KEYS[:10]
+
+    def timeline(after, last, *_):
+        keys.extend(KEYS[len(keys) : len(keys) + 8])
+        page = [each for each in keys if after < each <= last][:4]
+        return [(TOPIC, each) for each in page], page[-1] if len(page) == 4 else last
+
+    store = SimpleNamespace(timeline=timeline, timeline_end=lambda: keys[-1])
+    assert compared(PAGE, store).offers == [[0, 1, 2, 3], [4, 5, 6, 7], [8, 9]]

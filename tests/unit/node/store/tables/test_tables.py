@@ -28,6 +28,7 @@ from luxrelay.node.folder import DataFolder
 from luxrelay.node.health.tables import table_problems
 from luxrelay.node.store import IncomingMessage, PutOutcome, RelayStore, RelayStoreConfig
 from luxrelay.node.store.maintenance.repair import salvage
+from luxrelay.node.store.tables import write
 from luxrelay.node.store.tables.feed import read_feed, read_key, without_replaced
 from luxrelay.node.store.tables.intake import TableIntake
 from luxrelay.node.store.tables.tables import OFF_MS_MAX, TableRules
@@ -449,6 +450,26 @@ def test_what_a_peer_brings_after_its_erasure_reaches_no_file(shop):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("is_folded_between", [False, True])
+@pytest.mark.parametrize("sources", [("log", "peer", "peer"), ("peer", "peer", "log")])
+def test_a_record_is_merged_once_however_many_peers_bring_it(
+    shop, monkeypatch, sources, is_folded_between
+):
+    values = {f"S{number}": b"v" for number in range(100)}
+    message, table, hashed = shop.message(values, record_id="first"), shop.table(), []
+    part = TableEntry(message.header, message.blob, records=(1 << 60) - 1)
+    monkeypatch.setattr(write, "key_hash", lambda *key: hashed.append(key) or key_hash(*key))
+    for source in sources:
+        if source == "log":
+            shop.store.put_many([message], shop.now)
+        else:
+            shop.store.table_intake.add(table, [part], shop.now)
+        if is_folded_between:
+            shop.table()
+    assert shop.values() == values
+    assert len(hashed) == len(values)
+
+
 def test_memory_does_not_grow_with_the_keys(shop):
     def add(first):
         for start in range(first, first + 20_000, 4000):
