@@ -1,5 +1,6 @@
 """The memory that this process uses, and the amount beyond which the system would stop it."""
 
+import ctypes
 import os
 import sys
 from collections.abc import Iterator
@@ -25,6 +26,16 @@ def used_bytes() -> int:
     except OSError:
         return 0
     return (resident - shared) * os.sysconf("SC_PAGE_SIZE")
+
+
+def trim_heap() -> None:
+    """Return free pages of the C heap to the system; nothing where the C library is not glibc.
+
+    glibc keeps what dropped write buffers leave between live blocks, so a relay would stay as large
+    as it was at its fullest.
+    """
+    if trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
+        trim(0)
 
 
 def limit_bytes(root: Path = _ROOT) -> int:

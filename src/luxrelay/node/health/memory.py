@@ -3,6 +3,9 @@
 The defaults of the store and of readers fit the memory, but connections, groups and raised limits
 come on top of them. So the relay also measures what it uses, and stops taking publishers' messages
 and further streams before it is killed.
+
+The C library gives each thread a heap of its own, and the store's write buffers pass through all of
+them. What they leave there can exceed the store's caches, so the watch returns it to the system.
 """
 
 from dataclasses import dataclass
@@ -20,6 +23,8 @@ from luxrelay.node.store.config import MIB
 LOOK_S: Final = 1.0
 WARN_PERCENT: Final = 75
 FULL_PERCENT: Final = 90
+TRIM_BYTES: Final = 16 * MIB
+"""The heap is trimmed whenever the process has grown by this much."""
 _REMEDY: Final = (
     "give the relay more memory, or lower store.lanes_max, store.hot_bytes_max or "
     "gateway.subscribers_max and restart it"
@@ -45,6 +50,8 @@ class MemoryWatch:
     def __init__(self, configured_bytes: int) -> None:
         self._configured_bytes = configured_bytes
         self.stats = self._measure()
+        self._least_bytes = self.stats.used_bytes
+        """The least that the process has used since the heap was last trimmed."""
 
     def _measure(self) -> MemoryStats:
         # The limit is read each time, so that raising it helps without a restart.
@@ -54,11 +61,22 @@ class MemoryWatch:
         limit_bytes = min(limit_bytes, used_bytes + memory.available_bytes())
         return MemoryStats(used_bytes=used_bytes, limit_bytes=limit_bytes)
 
+    def look(self) -> None:
+        """Measure, after trimming the heap if it has grown or memory is short; it blocks."""
+        stats = self._measure()
+        has_grown = stats.used_bytes >= self._least_bytes + TRIM_BYTES
+        if has_grown or 100 * stats.used_bytes >= WARN_PERCENT * stats.limit_bytes:
+            memory.trim_heap()
+            stats = self._measure()
+            self._least_bytes = stats.used_bytes
+        self._least_bytes = min(self._least_bytes, stats.used_bytes)
+        self.stats = stats
+
     async def keep(self) -> None:
         """Measure until cancelled."""
         while True:
             await trio.sleep(LOOK_S)
-            self.stats = await trio.to_thread.run_sync(self._measure)
+            await trio.to_thread.run_sync(self.look)
 
     def problems(self) -> list[Problem]:
         """Return the warning or the trouble. The relay stays ready: it still serves readers."""

@@ -11,6 +11,7 @@ from typing import Final
 
 import trio
 
+from luxrelay.base.os.memory import trim_heap
 from luxrelay.gossip import PeerId
 from luxrelay.gossip.topics import TopicKind, global_topic
 from luxrelay.node.assembly import Parts
@@ -24,7 +25,6 @@ from luxrelay.node.core.provider.lookups import RETRY_S
 from luxrelay.node.core.rounds import Rounds, abandoned_on_cancel
 from luxrelay.node.core.wakeup import LoopWakeup
 from luxrelay.node.lifecycle.first_catch_up import configured_peers
-from luxrelay.node.lifecycle.process import trim_heap
 from luxrelay.node.mesh.blobs.hint_renewal import BLOBS_MAX, ROWS_MAX, renew_hints
 from luxrelay.node.mesh.blobs.providers import ProviderFetcher
 from luxrelay.node.net.addresses import peer_id_from_text, peer_text

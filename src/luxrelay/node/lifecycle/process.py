@@ -1,6 +1,5 @@
-"""Tunes the interpreter and the allocator of a process that runs one node."""
+"""Tunes the interpreter of a process that runs one node."""
 
-import ctypes
 import gc
 import sys
 from collections.abc import Callable, Iterator
@@ -37,13 +36,3 @@ def collector_switch() -> Iterator[Callable[[], None]]:
     finally:
         if enabled:
             gc.enable()
-
-
-def trim_heap() -> None:
-    """Return free pages of the C heap to the system; nothing where the C library is not glibc.
-
-    glibc keeps what dropped write buffers leave between live blocks, so a relay would stay as large
-    as it was at its fullest.
-    """
-    if trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
-        trim(0)

@@ -1,5 +1,8 @@
 """A relay warns before its memory is full, and its default limits follow from that memory."""
 
+import platform
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 import trio
 
@@ -77,6 +80,33 @@ def test_it_warns_then_refuses_and_follows_a_raised_limit(monkeypatch, eventuall
             nursery.cancel_scope.cancel()
 
     trio.run(main)
+
+
+def test_the_heap_is_trimmed_when_it_has_grown_or_memory_is_short(monkeypatch):
+    now = {"live": 200, "freed": 0}
+    monkeypatch.setattr(memory, "used_bytes", lambda: sum(now.values()) * MIB)
+    monkeypatch.setattr(memory, "limit_bytes", lambda: 400 * MIB)
+    monkeypatch.setattr(memory, "trim_heap", lambda: now.update(freed=0))
+    watch = MemoryWatch(0)
+
+    def used_with(live, freed):
+        now.update(live=live, freed=freed)
+        watch.look()
+        return watch.stats.used_bytes // MIB
+
+    assert [used_with(200, 15), used_with(200, 16), used_with(100, 0)] == [215, 200, 100]
+    assert [used_with(100, 16), used_with(380, 0), used_with(200, 180)] == [100, 380, 200]
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc is trimmed")
+def test_what_a_thread_has_freed_between_live_blocks_returns_to_the_system():
+    watch = MemoryWatch(0)
+    with ThreadPoolExecutor(1) as thread:
+        blocks = thread.submit(lambda: [b"x" * size for size in [100_000, 1000] * 1000]).result()
+    del blocks[::2]
+    before = memory.used_bytes()
+    watch.look()
+    assert watch.stats.used_bytes < before - 64 * MIB
 
 
 def test_a_relay_warns_when_other_processes_have_taken_the_machines_memory(monkeypatch):
