@@ -305,7 +305,7 @@ def assemble(
         rounds=rounds,
         repairer=repairer,
     )
-    tables, table_streams = tables_of(base, checks.fitness, refill)
+    tables, table_streams = tables_of(base, checks.fitness, refill, links)
     eraser, erasure_streams = erasure_of(base, feed, refill, ingest, changes=changes.exchange)
 
     parts = Parts(
@@ -397,6 +397,8 @@ def _feed(base: BaseParts, catch_up: CatchUpState) -> CommitFeed:
 
 def _subscribe(parts: Parts) -> None:
     """Subscribe the observers of commits, in the order in which they are called."""
+    parts.ingest.written.subscribe(parts.replicas.written)
+    parts.replicas.writes.subscribe(parts.links.server.written)
     parts.ingest.commits.subscribe(parts.links.table.committed)
     parts.ingest.commits.subscribe(parts.catch_up.context.linked.committed)
     parts.ingest.commits.subscribe(parts.feed.committed)

@@ -3,6 +3,7 @@
 import asyncio
 import math
 import re
+import shutil
 import threading
 import time
 from collections import Counter
@@ -23,9 +24,10 @@ from luxrelay.client import LaneSigner, PublisherConfig
 from luxrelay.errors import ClientRefusedError, StoreError
 from luxrelay.gossip import topic_for_namespace
 from luxrelay.node import node as node_module
-from luxrelay.node.cluster.link import calls, inbound, pieces, wire
+from luxrelay.node.cluster.link import calls, gathering, inbound, pieces, wire
 from luxrelay.node.cluster.link.table import InboundLink, State
 from luxrelay.node.cluster.replicas import replicas
+from luxrelay.node.cluster.tables.copies import TableCopies
 from luxrelay.node.config.loading import load_config
 from luxrelay.node.core.commit import queue as commit_queue
 from luxrelay.node.core.feed import AwaitedPeers
@@ -182,14 +184,106 @@ def test_requests_that_share_a_commit_share_its_frame_sync_and_signature(
             return before, first.parts.replicas.counters.asked - asked
 
     before, asked = asyncio.run(publish())
-    eventually(
-        lambda: [x - y for x, y in zip(totals(), before, strict=True)][3:] == [1] * 3, WAIT_S
-    )
-    commits, *writes = [x - y for x, y in zip(totals(), before, strict=True)][:3]
+    eventually(lambda: {each.holds for each in relays} == {65}, WAIT_S)
+    commits, *counts = [x - y for x, y in zip(totals(), before, strict=True)]
+    writes, signed = counts[:2], counts[2:]
+    assert signed in ([1, 1, 1], [1, 1, 0], [1, 0, 1])  # one peer is enough
     # The blocker's commit has a frame too, which may share a peer's write with the next.
     assert (commits, seen["hops"], seen[0], asked) == (2 * 2, 1, 1, 0)
     assert writes == [seen[1], seen[2]]
     assert set(writes) <= {1, 2}
+
+
+def test_a_peer_stores_a_commit_during_its_sync_and_brings_it_back_after_a_power_cut(
+    cluster, monkeypatch, eventually
+):
+    first, second = cluster.linked(2)
+    key = SigningKey.generate()
+    store, synced = first.config.data_dir / "store", cluster.folder / "synced"
+    with cluster.client(first, key=key, replicas=2) as client:
+        client.publish(DEVICE, "synced")
+    first.stop()
+    shutil.copytree(store, synced)
+
+    def restarted():
+        relay = cluster.start(1)
+        eventually(lambda: relay.is_level(1) and second.is_level(1), WAIT_S)
+        return relay
+
+    async def publish_during_sync():
+        free, delivered = threading.Event(), []
+        monkeypatch.setattr(first.parts.store._durable, "wait", lambda _: free.wait(WAIT_S))
+        first.parts.ingest.commits.subscribe(delivered.append)
+        async with cluster.client(first, AsyncClient, key=key, replicas=2) as client:
+            signed = second.parts.replicas.signer.counters.signed
+            receipt = asyncio.create_task(client.publish(DEVICE, "unsynced"))
+            counters = second.parts.replicas.signer.counters
+            await asyncio.to_thread(eventually, lambda: counters.signed > signed, WAIT_S)
+            assert (second.holds, delivered, receipt.done()) == (2, [], False)
+            free.set()
+            assert len((await receipt).stored_by) == 2
+            assert len(delivered) == 1
+
+    first = restarted()
+    asyncio.run(publish_during_sync())
+    assert first.metrics.sent == 1
+    first.stop()
+    shutil.rmtree(store)
+    synced.rename(store)
+    first = restarted()
+    with cluster.client(first, key=key) as client:
+        assert client.publish(DEVICE, "next").seq == 3
+    assert first.holds == 3
+
+
+def test_the_spare_peer_takes_its_copies_together_until_it_is_needed(
+    cluster, monkeypatch, eventually
+):
+    first, *peers = cluster.linked(3)
+    monkeypatch.setattr(gathering, "GATHER_S", WAIT_S)
+    monkeypatch.setattr("luxrelay.node.cluster.link.backlog.OFFER_DELAY_S", WAIT_S)
+    with cluster.client(first, replicas=2) as client:
+
+        def publish_is_gathered():
+            client.publish(DEVICE, "on")
+            return first.holds - min(each.holds for each in peers) > 20
+
+        eventually(publish_is_gathered, WAIT_S)
+        spare, prompt = sorted(peers, key=lambda each: each.holds)
+        writes, counters = spare.metrics.hops, spare.parts.replicas.signer.counters
+        signed = counters.signed
+        prompt.stop()
+        backlog = first.parts.links.table.backlogs[prompt.parts.host.peer_id]
+        eventually(lambda: not backlog.attached, WAIT_S)
+        client.publish(DEVICE, "off")
+    assert spare.holds == first.holds
+    assert (spare.metrics.hops - writes, counters.signed - signed) == (1, 1)
+
+
+def test_a_wiped_relay_fetches_no_entry_of_a_table_that_the_log_brings(
+    cluster, monkeypatch, eventually
+):
+    cluster.init(2)
+    for number in 1, 2:
+        cluster.edit(number, r'(?m)^pattern = "/fleet/\*\*"', r"\g<0>\nkeep_latest = true")
+    first, second = cluster.start(1), cluster.start(2)
+    eventually(lambda: first.is_level(1) and second.is_level(1), WAIT_S)
+    second.stop()
+    shutil.rmtree(second.config.data_dir / "store")
+    with cluster.client(first) as client:
+        for number in range(40):
+            client.send(DEVICE, "on", key=str(number))
+    fetched, offer = [], calls.PeerCalls.offer
+
+    async def slowly(*arguments):
+        await trio.sleep(0.3)
+        return await offer(*arguments)
+
+    monkeypatch.setattr(calls.PeerCalls, "offer", slowly)
+    monkeypatch.setattr(TableCopies, "take", lambda *arguments: fetched.extend(arguments[-1]))
+    second = cluster.start(2)
+    eventually(lambda: second.is_level(1), WAIT_S)
+    assert (second.parts.tables.count_keys(DEVICE), fetched) == (40, [])
 
 
 def test_an_idle_cluster_polls_nothing_and_a_busy_one_gossips_nothing(cluster, eventually):

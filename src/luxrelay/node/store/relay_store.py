@@ -392,9 +392,16 @@ class RelayStore(StoreReading):
         return self._put_routed(messages, now_ms, None)
 
     def _put_routed(
-        self, messages: Sequence[IncomingMessage], now_ms: int, provenance: Provenance | None
+        self,
+        messages: Sequence[IncomingMessage],
+        now_ms: int,
+        provenance: Provenance | None,
+        before_sync: Callable[[Sequence[PutOutcome]], None] | None = None,
     ) -> list[PutOutcome]:
-        """Do as `put_many` does, and count the lanes against a member of a consortium."""
+        """Do as `put_many` does, and count the lanes against a member of a consortium.
+
+        ``before_sync`` is given the outcomes while they are not yet durable.
+        """
         require_ms("now_ms", now_ms)
         self._recovery.try_again()
         with self._gate.passage():
@@ -405,6 +412,8 @@ class RelayStore(StoreReading):
                 outcomes = self._writer.put(messages, now_ms, provenance)
                 if self.tables.in_use:  # the first table has begun to read the log meanwhile
                     self.table_intake.note_missed(messages, outcomes)
+            if before_sync is not None:
+                before_sync(outcomes)
             self._make_durable()
         return outcomes
 

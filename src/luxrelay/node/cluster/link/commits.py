@@ -12,6 +12,7 @@ from luxrelay.node.cluster.link import wire
 from luxrelay.node.cluster.link.backlog import PeerBacklog
 from luxrelay.node.cluster.link.calls import ANSWER_S
 from luxrelay.node.cluster.link.frames import FrameStream
+from luxrelay.node.cluster.link.gathering import CommitGatherer
 from luxrelay.node.cluster.link.parts import StreamParts
 from luxrelay.node.cluster.link.pieces import PieceSender
 from luxrelay.node.cluster.link.pushes import Push
@@ -45,6 +46,7 @@ class CommitSender:
         self._sent: deque[_Sent] = deque()
         self._sent_bytes = 0
         self._answered_at = -math.inf
+        self._gatherer = CommitGatherer(backlog.relay)
         self._pieces = PieceSender()
         self._pieces_sent = 0
         self._pieced: Push | None = None
@@ -56,7 +58,9 @@ class CommitSender:
             now = time.monotonic()
             if self._sent and now - max(self._sent[0].at, self._answered_at) > ANSWER_S:
                 raise trio.TooSlowError
-            pushes = self._backlog.take_pushes(self._window.size_bytes - self._sent_bytes, now)
+            room_bytes = self._window.size_bytes - self._sent_bytes - self._gatherer.size_bytes
+            taken = self._backlog.take_pushes(room_bytes, now)
+            pushes = self._gatherer.release(taken, now)
             for push in pushes:
                 if push.payloads:
                     self._pieced = push
@@ -65,8 +69,9 @@ class CommitSender:
                 await self._stream.send(frames)
             if self._pieced is not None:
                 await self._send_piece(self._pieced)
-            elif not pushes:
-                await self._due.wait(_CHECK_S if self._sent else math.inf)
+            elif not (taken or pushes):
+                check_s = _CHECK_S if self._sent else math.inf
+                await self._due.wait(min(check_s, self._gatherer.due_at - now))
 
     async def _send_piece(self, push: Push) -> None:
         """Send the next piece of a commit's payloads, or after the last one the commit."""
@@ -84,6 +89,8 @@ class CommitSender:
 
     def _frame(self, kind: Kind, push: Push, now: float) -> bytes:
         """Return the frame of a commit, which is under way from now on."""
+        if push.receipt_requests is not None and not push.is_awaited:  # the peer need not sign
+            push = push._replace(receipt_requests=None, receipt_requests_field=b"")
         self._sent_bytes += len(push.messages)
         self._sent.append(_Sent(push, now, self._sent_bytes))
         self._parts.metrics.sent += len(push.entries)
@@ -98,7 +105,7 @@ class CommitSender:
             raise wire.malformed()
         push, now, backlog = self._sent[0].push, time.monotonic(), self._backlog
         backlog.answered(push.entries, fates, now)
-        if self._sent_bytes >= self._window.size_bytes:
+        if self._sent_bytes + self._gatherer.size_bytes >= self._window.size_bytes:
             self._due.tell()
         sent, self._answered_at = self._sent.popleft(), now
         self._sent_bytes -= len(push.messages)
@@ -106,11 +113,13 @@ class CommitSender:
         if not fates:
             self._parts.shown(self._stream.peer.id, push.message_ids)
         if push.receipt_requests is not None:
+            self._gatherer.is_spare = push.receipt_requests.has_enough_peers
             push.receipt_requests.answered(backlog.relay, signed)
 
     def close(self) -> None:
         """Keep what is unanswered for the next stream, and let its requests ask elsewhere."""
         unsent = [] if self._pieced is None else [self._pieced]
+        unsent += self._gatherer.gathered
         for push in self._backlog.detach([*(each.push for each in self._sent), *unsent]):
             if push.receipt_requests is not None:
                 push.receipt_requests.answered(self._backlog.relay, None)

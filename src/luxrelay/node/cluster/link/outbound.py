@@ -28,7 +28,7 @@ _CURSOR_BYTES: Final = 16
 
 
 class LinkServer:
-    """Create it on the loop; any thread may call `committed` and `changed`.
+    """Create it on the loop; any thread may call `written`, `committed` and `changed`.
 
     Args:
         parts: The relay's parts.
@@ -60,6 +60,17 @@ class LinkServer:
         if parts.membership.limits:
             self._limits_changed()
 
+    def written(self, commit: Commit, receipt_requests: ReceiptRequests) -> None:
+        """Pass a commit that is not yet synced on to the peers of the cluster.
+
+        They store it as any other, and bring it back if a crash takes it from this relay. Partners
+        wait for the sync, because a relay's start does not wait for them.
+        """
+        now = time.monotonic()
+        for backlog in self._table.backlogs.values():
+            if not backlog.is_partner:
+                backlog.add(commit.stored, receipt_requests, now, fresh=True, at_ms=commit.at_ms)
+
     def committed(self, commit: Commit, receipt_requests: ReceiptRequests | None) -> None:
         """Pass on the messages that a commit has stored or displaced."""
         if not (backlogs := self._table.backlogs):
@@ -67,7 +78,7 @@ class LinkServer:
         batch, now, revision = commit.stored, time.monotonic(), self._parts.store.losers.revision
         fresh = commit.origin is not Origin.SYNC or batch.fresh
         for backlog in backlogs.values():
-            if batch:
+            if batch and (backlog.is_partner or commit.batch.sent_ahead is None):
                 backlog.add(batch, receipt_requests, now, fresh=fresh, at_ms=commit.at_ms)
             if commit.displaced:  # their list is sent too, but holds no mark
                 backlog.add(commit.displaced, None, now, fresh=False, at_ms=commit.at_ms)

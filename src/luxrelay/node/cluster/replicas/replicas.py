@@ -207,7 +207,7 @@ class _Collection:
 
 
 class ReplicaCollector:
-    """Publishes with replicas, for every transport; on the loop, but for `committed`.
+    """Publishes with replicas, for every transport; on the loop, but for `written` and `committed`.
 
     Args:
         signer: Signs this relay's own receipts.
@@ -242,6 +242,8 @@ class ReplicaCollector:
         self._light: set[str] = set()
         self.relays = self._named
         """Those whose receipts count, unless a request lists its own."""
+        self.writes: Observers[Commit, ReceiptRequests] = Observers()
+        """Notified of a commit that the cluster's peers may store while this relay syncs it."""
         self.commits: Observers[Commit, ReceiptRequests | None] = Observers()
         """Notified of each commit with its receipt requests, in the thread that wrote it."""
         self._random = random
@@ -265,10 +267,16 @@ class ReplicaCollector:
             (self._light.add if is_light else self._light.discard)(relay)
             self.relays = tuple(each for each in self._named if each not in self._light)
 
+    def written(self, commit: Commit) -> None:
+        """Have the links send a commit before its sync, so that the disks work together."""
+        batch = commit.batch
+        batch.sent_ahead = ReceiptRequests(batch.receipt_requests, self._random(SEED_BYTES))
+        self.writes.notify(commit, batch.sent_ahead)
+
     def committed(self, commit: Commit) -> None:
         """Have the links send a commit, and sign for its receipt requests; any thread."""
-        receipt_requests = None
-        if commit.batch.receipt_requests:
+        receipt_requests = commit.batch.sent_ahead
+        if receipt_requests is None and commit.batch.receipt_requests:
             stored = {each.content_id for each in commit.stored.headers}
             if new := [
                 each for each in commit.batch.receipt_requests if stored.issuperset(each.ids)
@@ -313,6 +321,7 @@ class ReplicaCollector:
         for place in limits:
             self._places[place] += 1
         receipt_request = ReceiptRequest(request.nonce, request.proof, counted, self._on_changed)
+        receipt_request.lacking = request.replicas - (self.relays[0] in counted)
         return _Collection(self, request, receipt_request, list(limits), is_default=wanted is None)
 
     def _default_request(self) -> ReplicaRequest | None:

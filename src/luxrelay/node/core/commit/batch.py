@@ -17,7 +17,7 @@ from luxrelay.bus.records.stored_records import stated_records
 from luxrelay.bus.rules.structure import structure_verdict
 from luxrelay.bus.verdict import ACCEPTED, reject
 from luxrelay.errors import HeaderError
-from luxrelay.node.core.commit.receipt_requests import ReceiptRequest
+from luxrelay.node.core.commit.receipt_requests import ReceiptRequest, ReceiptRequests
 from luxrelay.node.store.routes import Provenance
 
 
@@ -92,6 +92,8 @@ class Batch:
     """A link has brought the messages soon after their commit, so they are passed on at once."""
     receipt_requests: Sequence[ReceiptRequest] = ()
     """The requests among its inputs that want replicas."""
+    sent_ahead: ReceiptRequests | None = None
+    """Those requests, once the cluster's peers have been sent all rows ahead of the sync."""
     user: str = ""
     """The end user whose budget it is charged to, as `Caller.holder` names it; empty for none."""
     excerpts: dict[ContentId, bytes] = field(default_factory=dict)

@@ -11,6 +11,7 @@ Source: LP-6420 §4.2; LP-6421 §2.1, §2.3; docs/reference/verdicts.md.
 import logging
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Final, Protocol
 
 from luxrelay.base.observers import Observers
@@ -67,9 +68,13 @@ class IngestStore(Protocol):
         """Store a group; durable when it returns."""
 
     def _put_routed(
-        self, messages: Sequence[IncomingMessage], now_ms: int, provenance: Provenance
+        self,
+        messages: Sequence[IncomingMessage],
+        now_ms: int,
+        provenance: Provenance | None,
+        before_sync: Callable[[Sequence[PutOutcome]], None] | None = None,
     ) -> list[PutOutcome]:
-        """Do the same, and count the lanes against a member of a consortium."""
+        """Do the same; count the lanes against a member of a consortium, and report the write."""
 
     def sync_messages(self, content_ids: Sequence[ContentId], now_ms: int) -> list[int]:
         """Return the positions of those messages that are whole, once they are on the disk."""
@@ -178,6 +183,8 @@ class Ingest:
         """Whoever calls `check` and `commit` holds a ticket meanwhile."""
         self.counts = VerdictCounts()
         """Verdicts by origin, kind and code."""
+        self.written: Observers[Commit] = Observers()
+        """Notified before the sync of a commit that wants replicas, if all its rows are new."""
         self.commits: Observers[Commit] = Observers()
         """Notified of each commit once it is durable, in the thread that wrote it."""
 
@@ -303,11 +310,7 @@ class Ingest:
             return NO_MESSAGES
         mark = self._store.losers.revision if replicated else 0
         try:
-            if not replicated or self._is_shared is None:
-                outcomes = self._store.put_many(incoming, now_ms)
-            else:
-                provenance = _provenance(batch, self._is_shared)
-                outcomes = self._store._put_routed(incoming, now_ms, provenance)  # noqa: SLF001
+            outcomes = self._put_messages(checked, incoming, now_ms)
         except StoreError as error:
             for row in rows:
                 verdicts[row] = ignore(Code.LOCAL_FAULT, str(error))  # not the sender's fault
@@ -322,6 +325,23 @@ class Ingest:
         lost = (row for row, x in zip(rows, outcomes, strict=True) if x is PutOutcome.LOST_SLOT)
         names = ((x, {batch.headers[x].content_id, batch.headers[x].namespace_id}) for x in lost)
         return batch.select([row for row, own in names if own & news])
+
+    def _put_messages(
+        self, checked: Checked, messages: Sequence[IncomingMessage], now_ms: int
+    ) -> list[PutOutcome]:
+        store, batch = self._store, checked.batch
+        if batch.receipt_requests:
+            written = partial(self._note_written, checked, now_ms)
+            return store._put_routed(messages, now_ms, None, written)  # noqa: SLF001
+        if checked.origin is Origin.CLIENT or self._is_shared is None:
+            return store.put_many(messages, now_ms)
+        provenance = _provenance(batch, self._is_shared)
+        return store._put_routed(messages, now_ms, provenance)  # noqa: SLF001
+
+    def _note_written(self, checked: Checked, now_ms: int, outcomes: Sequence[PutOutcome]) -> None:
+        if outcomes.count(PutOutcome.STORED) == len(checked.batch):
+            commit = Commit(checked.batch, checked.origin, checked.verdicts, at_ms=now_ms)
+            self.written.notify(commit)
 
     def _verdicts(
         self, messages: Sequence[IncomingMessage], outcomes: Sequence[PutOutcome]

@@ -88,6 +88,8 @@ class ReceiptRequest:
     awaited: set[str] = field(default_factory=set)
     """The peers whose links carry it, and have not answered."""
     over: bool = False
+    lacking: int = 1
+    """How many more peers have to sign for it."""
 
 
 class ReceiptRequests:
@@ -103,6 +105,18 @@ class ReceiptRequests:
     def over(self) -> bool:
         """Whether no request waits any more."""
         return all(each.over for each in self.receipt_requests)
+
+    @property
+    def has_enough_peers(self) -> bool:
+        """Whether no request needs the receipt of a further peer."""
+        return all(each.over or each.lacking <= 0 for each in self.receipt_requests)
+
+    def can_spare(self, relay: str) -> bool:
+        """Return whether the other peers' links are expected to bring enough receipts."""
+        return all(
+            each.over or len(each.awaited - {relay}) >= each.lacking
+            for each in self.receipt_requests
+        )
 
     def add(self, relay: str, signed: Signed) -> None:
         """Give each receipt request its receipt of a relay."""
@@ -130,6 +144,7 @@ class ReceiptRequests:
         for receipt_request in self.receipt_requests:
             if relay in receipt_request.awaited:
                 receipt_request.awaited.remove(relay)
+                receipt_request.lacking -= relay in receipt_request.receipts
                 receipt_request.changed(receipt_request)
 
     def _is_valid(self, relay: str, signed: Signed) -> bool:
