@@ -267,7 +267,10 @@ class WebSocketMemberSink:
             named = to_hex(records[0].message.header.content_id)
             indexes = [x for each in records for x in each.indexes]
             yield from _attempts(records)
-            yield json_text({"type": "records", "contentId": named, "indexes": indexes})
+            frame = {"type": "records", "contentId": named, "indexes": indexes}
+            if order := max(each.chained_by for each in records):
+                frame["order"] = order
+            yield json_text(frame)
             yield self._as_bytes(records[0])
 
     def _as_bytes(self, delivery: Delivery) -> bytes:

@@ -145,7 +145,11 @@ class GroupMachine:
     def join(self, member: MemberRecord, holding: Iterable[ContentId], now: float) -> None:
         """Add a member whose window is 0, with the messages that it still works on."""
         member.missed_reset = member.name in self._away_at_reset
-        unfinished = (x for x in holding if x not in self.jobs.finished or x in self.retries)
+        unfinished = (
+            x
+            for x in holding
+            if x not in self.jobs.finished or x in self.retries or x in self.dispatcher.bare
+        )
         jobs = ((x, self._offered(x, now)) for x in unfinished)
         self.dispatcher.join(member, jobs, now)
         bare = (x for x, lease in member.jobs.items() if isinstance(lease, BareLease))
@@ -171,11 +175,14 @@ class GroupMachine:
     def report(self, member: MemberRecord, report: MemberReport, now: float) -> None:
         """Apply a member's report."""
         dispatcher, packs = self.dispatcher, self.jobs.packs
-        if member.runs or report.ack_records:
-            others = packs.finish_runs(member, report.ack, report.ack_records, now)
-            report = replace(report, ack=others)
+        if member.runs or report.ack_records or report.release_records:
+            acknowledged = packs.finish_runs(member, report.ack, report.ack_records, now)
+            released = dict.fromkeys(packs.release_runs(member, report.release_records, now), 0)
+            report = replace(report, ack=acknowledged, release={**released, **report.release})
             packs.single_out((*report.nak, *report.reject, *report.release, *report.progress))
         member.takes_records |= report.records
+        if report.chained is not None:
+            member.chained = report.chained
         if dispatcher.bare:
             report = self._settle_bare(member, report, now)
         if member.missed_reset and not member.reported:  # it repeats earlier acknowledgements
@@ -264,6 +271,7 @@ class GroupMachine:
 
         The driver may yet tell of unread messages that are dated ``unnoted_ms`` or later.
         """
+        self.reader.follow_pace(now)
         if self.jobs.reading_ahead and self._is_stuck():
             self.jobs.stop_reading_ahead(now)
 
@@ -288,7 +296,7 @@ class GroupMachine:
                 until = self._schedule.oldest() if self.reader.can_read() else None
                 self.dispatcher.dispatch(now, until, held_max, expired_ms)
             # A copy ends as soon as its turn comes, which is then the next job's.
-            if not (self.jobs.key_order.note_ended() or has_room_again):
+            if not (self.jobs.key_order.has_news or has_room_again):
                 self._goes_on_at = None
                 return
 
@@ -347,7 +355,9 @@ class GroupMachine:
         """Return whether the group has no room to read, and no job whose end would make some."""
         dispatcher = self.dispatcher
         has_free_jobs = dispatcher.ready or dispatcher.opening or dispatcher.expired
-        has_jobs = has_free_jobs or any(x.jobs for x in dispatcher.members)
+        has_jobs = (
+            has_free_jobs or self.jobs.key_order.has_news or any(x.jobs for x in dispatcher.members)
+        )
         return bool(dispatcher.members) and not (has_jobs or self.reader.can_read())
 
     def _detach_refused(self, job: GroupJob) -> None:
@@ -428,7 +438,7 @@ class GroupMachine:
     def wake_at(self) -> float | None:
         """Return when `wake` is due, in monotonic seconds."""
         times = [self.dispatcher.wake_at(), self._awaited_until, self._schedule.wake_at()]
-        times += self._goes_on_at, self.jobs.packs.wake_at
+        times += self._goes_on_at, self.jobs.packs.wake_at, self.reader.pace.paused_until
         return min((each for each in times if each is not None), default=None)
 
     def wake(self, now: float, now_ms: int) -> None:

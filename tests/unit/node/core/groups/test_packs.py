@@ -55,11 +55,13 @@ def got(member):
 
 def held_by(member):
     """Return the ids of a member's jobs, also of those in runs."""
-    return [
-        id_of_job(job.message.header.content_id, index)
-        for job in member.jobs.values()
-        for index in indexes_of(job.run) or [job.record]
-    ]
+    found = []
+    for job in member.jobs.values():
+        if job in member.runs:
+            found += (id_of_job(job.message.header.content_id, x) for x in indexes_of(job.run))
+        else:
+            found.append(job.content_id)
+    return found
 
 
 def restart(world):

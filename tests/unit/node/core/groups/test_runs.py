@@ -108,7 +108,8 @@ def test_held_records_wait_until_they_are_allowed():
     pack.held = bits_of(range(0, 100, 2))
     world.report(member, window=100)
     assert got(member) == [(1, index) for index in range(1, 100, 2)]
-    world.group.jobs.packs.allow(pack, pack.held, late=1 << 4)
+    pack.held = 0
+    world.group.jobs.packs.allow(pack, late=1 << 4)
     world.run()
     late = {each.record: each.late for each in member.drain().singles()}
     assert late == {index: index == 4 for index in range(0, 100, 2)}

@@ -12,6 +12,10 @@ its bare lease. Until then `hold_back` keeps the other jobs of its lane or key f
 *Runs.* Many records that have never been delivered are one job, which shrinks as they are
 acknowledged. Whatever else happens to a record first gives it a job of its own.
 
+*Chains.* In an ordered group, only the first unfinished record of a key is queued. A member that
+runs records in order gets the next ones of that key and pack with it, in one run. If one of these
+comes back, it waits for its turn again and is not queued.
+
 *Expiry.* A member keeps a job that expires, and may still finish it. No expired job is given out:
 one that times out goes from member to member at once, so a periodic check would never find it free.
 
@@ -38,14 +42,14 @@ Does no I/O.
 
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from luxrelay.bus import ContentId
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.model.events import Missed
-from luxrelay.bus.model.groups import Blocked
+from luxrelay.bus.model.groups import LEASE_WINDOW_MAX, Blocked
 from luxrelay.bus.records.index_sets import indexes_of
 from luxrelay.bus.records.pack import INDEX_BYTES
 from luxrelay.node.core.groups.jobs.records import (
@@ -79,6 +83,19 @@ _NAMED_UNREAD_MAX: Final = 8192
 __all__ = ["Delivery", "Dispatcher", "MemberRecord", "Output"]
 
 
+class Chains(Protocol):
+    """Knows which records of a pack wait for each other."""
+
+    def extend(self, jobs: Sequence[GroupJob], most: int) -> Sequence[GroupJob]:
+        """Return some jobs of a pack, or one run with them and up to ``most`` records behind."""
+
+    def follows(self, job: GroupJob) -> bool:
+        """Return whether an earlier record of a job's chain is unfinished."""
+
+    def hold_again(self, job: GroupJob) -> bool:
+        """Take a job that has come back, unless it may be queued; return whether it was taken."""
+
+
 class Dispatcher:
     """The members of one group and the jobs that may be delivered.
 
@@ -88,6 +105,9 @@ class Dispatcher:
         changed: Called with each job whose attempts, delay or named member have changed.
 
     """
+
+    chains: Chains
+    """Set by the owner of the jobs."""
 
     def __init__(
         self, settings: GroupSettings, counts: Counts, changed: Callable[[GroupJob], None]
@@ -309,21 +329,27 @@ class Dispatcher:
         self._drop_payload(job)
         self.blocked.pop(job, None)
 
+    def make_bare(self, held: Lease, *, void: bool, key: bytes | None = None) -> None:
+        """Leave a member a bare lease in the place of a job that is about to be forgotten."""
+        assert held.holder is not None
+        held.holder.jobs[held.content_id] = self.bare[held.content_id] = BareLease(
+            content_id=held.content_id,
+            holder=held.holder,
+            held_since=held.held_since,
+            given_at=held.given_at,
+            resumed=held.resumed,
+            deadline=held.deadline,
+            is_void=void,
+            key=key,
+        )
+        held.holder = None
+
     def forget_jobs(self, *, void: bool) -> None:
         """Forget all jobs, and leave their members bare leases; ``void`` ones after a reset."""
         for member in {*self.members, *self._named.values()}:
             self._divide_all(member.runs)
             for content_id, held in member.jobs.items():
-                member.jobs[content_id] = self.bare[content_id] = BareLease(
-                    content_id=content_id,
-                    holder=member,
-                    held_since=held.held_since,
-                    given_at=held.given_at,
-                    resumed=held.resumed,
-                    deadline=held.deadline,
-                    is_void=void or (isinstance(held, BareLease) and held.is_void),
-                )
-                held.holder = None
+                self.make_bare(held, void=void or (isinstance(held, BareLease) and held.is_void))
                 self.note_unread(content_id)
         self.ready, self._suspects, self._last_attempts = JobQueue(), JobQueue(), JobQueue()
         for place in (*self._other_places(), self.blocked):
@@ -564,7 +590,8 @@ class Dispatcher:
         self._take(job, now)
         job.due = now + delay_s if delay_s else 0.0
         self._changed(job)
-        self.add(job, now)
+        if not self.chains.hold_again(job):
+            self.add(job, now)
 
     def leave(self, member: MemberRecord, now: float) -> None:
         """End a member's connection; without a name it cannot return, and has failed its jobs."""
@@ -616,13 +643,13 @@ class Dispatcher:
     def _time_out(self, member: MemberRecord, jobs: list[Lease], now: float) -> None:
         output, void = member.output, {job.content_id for job in jobs}
         output.cancel(void)
-        output.timed_out = list(dict.fromkeys([*output.timed_out, *void]))[-GAPS_MAX:]
+        output.timed_out = list(dict.fromkeys([*output.timed_out, *void]))[-LEASE_WINDOW_MAX:]
         member.window = 0
         self.woken.add(member)
         for job in jobs:
             if isinstance(job, GroupJob):
                 job.error = ""
-                self._fail(job, "timeout", 0.0, now)
+                self._fail(job, "" if self.chains.follows(job) else "timeout", 0.0, now)
             else:
                 self._end_lease(job, now)
                 self._lapse(job.content_id)
@@ -663,12 +690,24 @@ class Dispatcher:
             self._set_aside_expired(expired_ms)
         spared = self._give_suspects(now, held_max) if self.suspects else ()
         free = [member for member in self.members if member.room and member not in spared]
-        left = held_max - self._held() if free and self.ready else 0
+        if not (free and self.ready):
+            return
+        # The keys that one lease has freed stay together, or the leases would get ever smaller.
+        busy = [member for member in free if member.has_chains]
+        for members in ([member for member in free if member not in busy], busy):
+            self._share(members, until, held_max - self._held(), now)
+
+    def _share(
+        self, members: list[MemberRecord], until: LaneKey | None, left: int, now: float
+    ) -> None:
+        """Divide up to ``left`` ready jobs among members."""
         # Those with the least room come first, so that the others share what they cannot take.
-        for index, member in enumerate(sorted(free, key=lambda x: (x.room, x.places))):
-            share = -(-min(left, self.ready.count(until)) // (len(free) - index))
-            if (count := min(share, member.room)) > 0:
-                left -= self._give(member, self.ready, count, now)
+        for index, member in enumerate(sorted(members, key=lambda x: (x.room, x.places))):
+            sharing = len(members) - index
+            most = min(-(-left // sharing), member.room)
+            if (count := min(-(-self.ready.count(until) // sharing), most)) > 0:
+                chained = min(member.chained, most - count)
+                left -= self._give(member, self.ready, count, now, chained)
 
     def _held(self) -> int:
         return sum(member.places for member in self.members)
@@ -697,21 +736,33 @@ class Dispatcher:
                 left -= 1
         return spared
 
-    def _give(self, member: MemberRecord, queue: JobQueue, count: int, now: float) -> int:
-        """Give a member up to so many of the oldest jobs; return how many it has got."""
+    def _give(
+        self, member: MemberRecord, queue: JobQueue, count: int, now: float, chained: int = 0
+    ) -> int:
+        """Give a member the oldest jobs, and records behind them; return how many it has got."""
         output, given = member.output, 0
-        while given < count and not output.is_full:
+        while count > 0 and not output.is_full:
             if not member.takes_records and queue.first().record is not None:
                 break
             job = queue.take()
-            if job.pack and job.places > count - given:
-                for part in job.pack.split(job, count - given):
+            if job.pack and job.places > count:
+                for part in job.pack.split(job, count):
                     queue.add(part)
                 continue
-            output.add(job)
-            self._hold(member, job, now)
+            jobs: Sequence[GroupJob] = [job]
+            taken = places = job.places
+            if chained and job.may_begin_chain:
+                jobs = [job, *queue.take_like(job, count - taken)]
+                taken = sum(each.places for each in jobs)
+                jobs = self.chains.extend(jobs, chained)
+                places = sum(each.places for each in jobs)
+            for each in jobs:
+                output.add(each)
+                self._hold(member, each, now)
             self._counts.redelivered += job.attempts > 0
-            given += job.places
+            count -= taken
+            chained -= places - taken
+            given += places
         if given:
             self.members.move_to_end(member)
             self.woken.add(member)

@@ -5,6 +5,7 @@ from typing import Final
 
 from luxrelay.bus import ContentId
 from luxrelay.bus.records.envelope import read_envelope
+from luxrelay.bus.records.field_columns import decode_columns
 from luxrelay.bus.records.fields import decode_fields, id_and_key
 from luxrelay.bus.records.pack import record_index
 from luxrelay.bus.records.stored_records import may_be_pack, rows_by_index
@@ -22,6 +23,9 @@ def labels_of(message: StoredMessage, *, only_with_ids: bool = False) -> Labels:
     if not may_be_pack(message):
         return {}
     rows = rows_by_index(message.header, message.blob, message.excerpt)
+    if rows and (columns := decode_columns([cell for _, cell in rows.values()])):
+        ids = [each[1:] for each in columns.firsts]
+        return dict(zip(rows, zip(ids, columns.keys, strict=True), strict=True))
     if only_with_ids:  # an id follows a cell's first byte, and attributes are slow to decode
         rows = {x: row if row[1][1:2].strip(b"\0") else (b"", b"") for x, row in rows.items()}
     return {index: id_and_key(cell) or _decoded(cell) for index, (_, cell) in rows.items()}

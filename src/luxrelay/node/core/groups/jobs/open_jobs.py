@@ -103,11 +103,13 @@ class OpenJobs(dict[ContentId, GroupJob]):
             changed=lambda job: lanes.changed.add(job.order[1]),
             finish=self.finish,
             ids=ids,
+            lines=self.key_order.lines,
             has_run=self._records_have_run,
             offer=self._offer,
             withdrawn=self._record_withdrawn,
             epoch_ms=lambda: self.epoch_ms,
         )
+        dispatcher.chains = self.packs
 
     def with_records(self) -> list[GroupJob]:
         """Return its jobs and those of their records; any thread may call it."""
@@ -297,13 +299,13 @@ class OpenJobs(dict[ContentId, GroupJob]):
             if metadata is None or self._apply_metadata(job, metadata, now, now_ms):
                 self._offer(job, now)
 
-    def allow(self, job: GroupJob, bits: int, late: int, now: float) -> None:
-        """Offer a plain message, or some records of a pack, because it is their keys' turn."""
+    def allow(self, job: GroupJob, late: int, now: float) -> None:
+        """Offer a plain message, or the records of a pack that are no longer held."""
         if job.pack is None:
             job.late |= bool(late)
             self._offer(job, now)
         else:
-            self.packs.allow(job.pack, bits, late)
+            self.packs.allow(job.pack, late)
 
     def unread_from(self, *, waiting: bool = False) -> bytes:
         """Return the lowest place of a message that can be read, or that is still waited for."""
@@ -453,7 +455,13 @@ class OpenJobs(dict[ContentId, GroupJob]):
             self.schedule.resume(job.order[1])
 
     def close_erased(self, job: GroupJob, now: float) -> None:
-        """End a job that was erased, perhaps before its turn."""
+        """End a job that was erased, perhaps before its turn; a member keeps its key."""
+        if job.holder is not None and self.dispatcher.settings.ordered:
+            self.dispatcher.make_bare(job, void=True, key=job.message.namespace_id)
+        elif job.holder is not None and (found := self.key_order.key_of(job)):
+            self.dispatcher.make_bare(job, void=True, key=found[0])
+        elif job.pack is not None:
+            self.packs.keep_leases(job.pack, job.pack.unfinished)
         lane = self.lanes[job.order[1]]
         lane.erased = union(lane.erased, [(job.seq, job.seq)])
         self.close(job.content_id, now)

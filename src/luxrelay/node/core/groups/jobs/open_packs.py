@@ -2,8 +2,8 @@
 
 A pack is a job like any other: it holds its slot, has the payload, takes its turn in an ordered
 lane, and waits on disk as one row. But when it could be delivered it is *opened* instead. Its
-records then become jobs, oldest first and only as many as the members have room for; in an ordered
-group one at a time. Those that need nothing of their own share one job, a *run*. The pack is
+records then become jobs, oldest first and only as many as the members have room for, unless
+`KeyLines` holds them. Those that need nothing of their own share one job, a *run*. The pack is
 finished with its last record, and only then do peers learn that its slot is. Whoever ignores the
 state of a pack therefore repeats records, and skips none.
 
@@ -13,7 +13,7 @@ records has been connected for `BEGUN_WAIT_S`: blocked for ever, its other recor
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Container, Iterable, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from typing import Final
 
 from luxrelay.bus import ContentId
@@ -24,6 +24,7 @@ from luxrelay.bus.records.pack import INDEX_BYTES, record_index
 from luxrelay.bus.records.stored_records import pack_indexes
 from luxrelay.node.core.groups.jobs.dispatch import Dispatcher
 from luxrelay.node.core.groups.jobs.records import GroupJob, JobQueue, MemberRecord, PackOfJobs
+from luxrelay.node.core.groups.keys.lines import KeyLines
 from luxrelay.node.core.groups.storage.saved_jobs import restore_job, save_jobs, saved_pack
 from luxrelay.node.core.groups.values import FinishedIds, JobId, PackIds, SavedJob, SavedPack
 from luxrelay.node.core.groups.waiting.ids import JobIds
@@ -63,6 +64,7 @@ class OpenPacks:
         changed: Called with each pack whose state is to be saved.
         finish: Called with the content id of each pack whose last record is finished.
         ids: Learns the ids of the records.
+        lines: Decides which records wait for others.
         has_run: Called with a pack and the unique ids for which its records have run.
         offer: Called with each new job of a record, to give it to the dispatcher.
         withdrawn: Called with each such job that has an id, when it leaves.
@@ -78,12 +80,14 @@ class OpenPacks:
         changed: Callable[[GroupJob], None],
         finish: Callable[[ContentId, float], None],
         ids: JobIds,
+        lines: KeyLines,
         has_run: Callable[[GroupJob, FinishedIds, float], None],
         offer: Callable[[GroupJob, float], None],
         withdrawn: Callable[[GroupJob], None],
         epoch_ms: Callable[[], int],
     ) -> None:
         self._ids = ids
+        self._lines = lines
         self._has_run = has_run
         self._offer = offer
         self._withdrawn = withdrawn
@@ -217,6 +221,7 @@ class OpenPacks:
         pack.unmade = pack.unfinished
         pack.is_open = False
         self.waiting.discard(pack.job)
+        self._lines.hold_again(pack.job, pack.unfinished)
 
     def _remove(self, job: GroupJob, now: float) -> None:
         self._dispatcher.remove(job, now)
@@ -225,13 +230,23 @@ class OpenPacks:
 
     def shrink(self, pack: PackOfJobs, excerpt: StoredMessage, now: float) -> None:
         """Put an excerpt in a pack's place; the records that it omits are finished."""
+        pack.stored = records_in(excerpt)
+        self.keep_leases(pack, ~pack.stored)
         for job in pack.job.parts:
             job.message = excerpt
-        pack.stored = records_in(excerpt)
         self._count_bytes(pack)
         if not self._splits:
             self._offer_again(pack, now)
         self._end(pack, ~pack.stored, now)
+
+    def keep_leases(self, pack: PackOfJobs, records: int) -> None:
+        """Let the members that have some erased records keep their keys until they are done."""
+        if (message := self._lines.get(pack.job)) is None:
+            return
+        self._single_out(pack, records & message.begun)
+        for index in indexes_of(records & message.begun):
+            if (job := pack.jobs.get(index)) is not None and job.holder is not None:
+                self._dispatcher.make_bare(job, void=True, key=message.keys[index])
 
     def divide_dead(self, now: float) -> None:
         """Make a dead letter of each record of a pack that has failed whole, if each has a proof.
@@ -283,11 +298,10 @@ class OpenPacks:
             self._make(pack, records, now)
         return True
 
-    def allow(self, pack: PackOfJobs, records: int, late: int = 0) -> None:
-        """Let records that were `PackOfJobs.held` be delivered, some of them as late."""
+    def allow(self, pack: PackOfJobs, late: int = 0) -> None:
+        """Have the records delivered that are no longer `PackOfJobs.held`, some of them as late."""
         pack.late |= late
-        pack.held &= ~records
-        if pack.is_open and pack.unmade & records:
+        if pack.is_open and pack.free:
             self._dispatcher.reopen(pack.job)
 
     def _follow_members(self, now: float) -> None:
@@ -342,7 +356,10 @@ class OpenPacks:
         elif not self._splits:
             dispatcher.block(whole, "payload", f"{obstacle}, and no member takes single records")
         elif dispatcher.settings.ordered:
-            self._make(pack, lowest(pack.free, 1), now)
+            if whole not in self._lines:
+                lane = whole.message.namespace_id
+                self._lines.add(whole, b"", dict.fromkeys(indexes_of(pack.unfinished), lane))
+            self._make(pack, pack.free, now)
         else:
             if whole not in self.waiting:
                 self.waiting.add(whole)
@@ -383,6 +400,44 @@ class OpenPacks:
             restore_job(job, attempts, pack.states.pop(index, None), now, self._epoch_ms())
         return job
 
+    # Chains.
+
+    def extend(self, jobs: Sequence[GroupJob], most: int) -> Sequence[GroupJob]:
+        """Return some jobs of a pack, or one run with them and up to ``most`` records behind."""
+        pack = jobs[0].pack
+        assert pack is not None
+        if self._dispatcher.was_named(pack.job):
+            return jobs
+        firsts = sum(job.records for job in jobs)
+        barred = pack.late | _with_state(pack, pack.held)
+        if not (behind := self._lines.extend(pack.job, firsts, most, barred)):
+            return jobs
+        for job in jobs:
+            pack.unmake(job)
+        run = pack.make_run(firsts | behind)
+        run.chained_by = "all" if self._dispatcher.settings.ordered else "key"
+        return [run]
+
+    def _others_of(self, job: GroupJob) -> int:
+        if job.pack is None or job.record is None:
+            return 0
+        return self._lines.others_of(job.pack.job, job.record)
+
+    def follows(self, job: GroupJob) -> bool:
+        """Return whether an earlier record of a job's chain is unfinished."""
+        return bool(self._others_of(job) & (job.records - 1))
+
+    def hold_again(self, job: GroupJob) -> bool:
+        """Take a job that has come back, unless it may be queued; return whether it was taken."""
+        if (pack := job.pack) is None or not self._others_of(job):
+            return False
+        save_jobs([job], pack.attempts, pack.states, self._epoch_ms())
+        pack.unmake(job)
+        if job.job_id is not None:
+            self._withdrawn(job)
+        self._lines.hold_again(pack.job, job.records)
+        return True
+
     # The end of records.
 
     def finish_runs(
@@ -392,7 +447,33 @@ class OpenPacks:
         records: Mapping[ContentId, int],
         now: float,
     ) -> list[ContentId]:
-        """End what a member acknowledges of its runs; return the ids of all else that it names."""
+        """End what a member acknowledges of its runs; return the ids of the other jobs."""
+        finished, others = self._in_runs(member, ids, records)
+        for pack, done in finished.items():
+            self._finish_records(pack, done, now)
+        return others
+
+    def release_runs(
+        self, member: MemberRecord, records: Mapping[ContentId, int], now: float
+    ) -> list[ContentId]:
+        """Take back what a member releases of its runs; return the ids of the other jobs."""
+        released, others = self._in_runs(member, (), records)
+        for pack, own in released.items():
+            self._shorten_runs(pack, own, now)
+            pack.unmade |= own
+            self._lines.hold_again(pack.job, own)
+            self._changed(pack.job)
+            self.allow(pack)
+        return others
+
+    def _shorten_runs(self, pack: PackOfJobs, records: int, now: float) -> None:
+        for run in [each for each in pack.runs if each.run & records]:
+            self._dispatcher.shorten(run, records, now)
+
+    def _in_runs(
+        self, member: MemberRecord, ids: Iterable[ContentId], records: Mapping[ContentId, int]
+    ) -> tuple[Mapping[PackOfJobs, int], list[ContentId]]:
+        """Return which of some jobs are in a member's runs, and the ids of the others."""
         own = defaultdict[PackOfJobs | None, int](int)
         for run in member.runs:
             own[run.pack] |= run.run
@@ -408,9 +489,7 @@ class OpenPacks:
             if pack and in_runs:
                 finished[pack] |= in_runs
             others += (id_of_job(pack_id, index) for index in indexes_of(named ^ in_runs))
-        for pack, done in finished.items():
-            self._finish_records(pack, done, now)
-        return others
+        return finished, others
 
     def finish(self, record_id: ContentId, now: float) -> bool:
         """End a record that was acknowledged or made a dead letter; False for an unknown id."""
@@ -433,8 +512,8 @@ class OpenPacks:
         records &= pack.unfinished
         pack.unfinished ^= records
         pack.unmade &= pack.unfinished
-        for run in [each for each in pack.runs if each.run & records]:
-            self._dispatcher.shorten(run, records, now)
+        self._shorten_runs(pack, records, now)
+        self._lines.end(pack.job, records)
         if pack.ids or pack.unique_ids:
             self._ids.remove_records(pack, records)
         if pack.jobs or pack.attempts or pack.states:
@@ -445,8 +524,6 @@ class OpenPacks:
         self._changed(pack.job)
         if not pack.unfinished:
             self._finish(pack.job.content_id, now)
-        elif pack.is_open and not pack.jobs and self._dispatcher.settings.ordered:
-            self._dispatcher.reopen(pack.job)
 
     def _forget(self, pack: PackOfJobs, index: int, now: float) -> None:
         if (job := pack.jobs.pop(index, None)) is not None:

@@ -103,6 +103,8 @@ class GroupJob(Lease):
     """Its index, if it is a record; the lowest of a run."""
     run: int = 0
     """The records of a run, as in `PackOfJobs`. No member knows a run's ``content_id``."""
+    chained_by: str = ""
+    """In a run with several records of a key, ``key``; or ``all`` if that key is the lane."""
     may_repeat: bool = False
     """It may have run without a counted attempt; that of a pack holds for its records."""
     is_retry: bool = False
@@ -135,6 +137,19 @@ class GroupJob(Lease):
     def places(self) -> int:
         """How much of a window it takes; a pack that is delivered whole takes one."""
         return self.run.bit_count() or 1
+
+    @property
+    def records(self) -> int:
+        """The bits of a run's records, or the bit of one record; 0 for a whole message."""
+        return self.run or (0 if self.record is None else 1 << self.record)
+
+    @property
+    def may_begin_chain(self) -> bool:
+        """Whether it has no state of its own, and is of a pack with records that are held."""
+        if self.pack is None or self.record is None or not self.pack.held:
+            return False
+        is_late = self.pack.late & self.records
+        return not (self.attempts or self.may_repeat or self.job_id or is_late)
 
     @property
     def since_ms(self) -> int:
@@ -224,9 +239,21 @@ class PackOfJobs:
         """Return a new run of records, or a job for each if they are few."""
         if records.bit_count() < RUN_MIN:
             return list(map(self.make_job, indexes_of(records)))
+        return [self.make_run(records)]
+
+    def make_run(self, records: int) -> GroupJob:
+        """Return a new run of records."""
         self.runs[run := self._new_job(first_index(records), records)] = None
         self.unmade &= ~records
-        return [run]
+        return run
+
+    def unmake(self, job: GroupJob) -> None:
+        """Forget a run or the job of a record, which the dispatcher does not have."""
+        if job.run:
+            del self.runs[job]
+        else:
+            del self.jobs[first_index(job.records)]
+        self.unmade |= job.records
 
     def _new_job(self, index: int, run: int) -> GroupJob:
         whole = self.job
@@ -308,6 +335,13 @@ class JobQueue:
         self._runs.pop(job, None)
         return job
 
+    def take_like(self, job: GroupJob, most: int) -> Iterator[GroupJob]:
+        """Remove and yield the oldest, while they may begin chains with a job and fit ``most``."""
+        while self._orders and (first := self.first()).pack is job.pack and first.may_begin_chain:
+            if (most := most - first.places) < 0:
+                return
+            yield self.take()
+
     def count(self, until: LaneKey | None) -> int:
         """Return how many are not after a timestamp and lane, or with None how many it has."""
         if until is None:
@@ -333,6 +367,8 @@ class Delivery(NamedTuple):
     """The index of the one record of a pack that is delivered; None for the whole message."""
     run: int = 0
     """The records of a run, of which ``record`` is the first."""
+    chained_by: str = ""
+    """Which of them run in order; see `GroupJob`."""
 
     @property
     def content_id(self) -> ContentId:
@@ -349,9 +385,8 @@ class Delivery(NamedTuple):
         if not self.run:
             return [self]
         first, *others = indexes_of(self.run)
-        bare = _without_content(self.message)
-        rest = (Delivery(bare, self.attempt, self.late, index) for index in others)
-        return [Delivery(self.message, self.attempt, self.late, first), *rest]
+        bare = self._replace(message=_without_content(self.message), run=0)
+        return [self._replace(record=first, run=0), *(bare._replace(record=x) for x in others)]
 
 
 def _without_content(pack: StoredMessage) -> StoredMessage:
@@ -397,7 +432,9 @@ class Output:
             self.size_bytes = max(self.size_bytes, OUTPUT_BYTES_MAX)
         may_repeat = job.may_repeat or (job.pack is not None and job.pack.job.may_repeat)
         attempt = max(job.attempts, may_repeat) + 1
-        self.deliveries.append(Delivery(message, attempt, job.late, job.record, job.run))
+        self.deliveries.append(
+            Delivery(message, attempt, job.late, job.record, job.run, job.chained_by)
+        )
 
     def cancel(self, ids: Container[ContentId]) -> None:
         """Remove some deliveries, before `MemberRecord.drain` has left out any payload."""
@@ -442,6 +479,8 @@ class MemberRecord:
     """The code of the store's error that ends its connection."""
     takes_records: bool = False
     """Otherwise a pack is one job for it."""
+    chained: int = 0
+    """How many records of one delivery may wait behind another of their key."""
     packs: RecentPacks[int] = field(default_factory=RecentPacks)
     """The last packs that it was sent, each with the hash of its excerpt; 0 for its blob."""
     keeps_excerpts: bool = True
@@ -457,6 +496,11 @@ class MemberRecord:
         """How many more jobs it may get; none while it does not read what it was sent."""
         used = max(self.places, self.output.places)
         return 0 if self.isolated or self.output.is_full else max(0, self.window - used)
+
+    @property
+    def has_chains(self) -> bool:
+        """Whether it has a run with several records of a key."""
+        return any(run.chained_by for run in self.runs)
 
     @property
     def has_suspect(self) -> bool:

@@ -1,6 +1,5 @@
 """`BegunKeys`: how far each key has run, which shows the jobs that are late; no I/O."""
 
-from collections import OrderedDict
 from typing import Final
 
 from luxrelay.node.core.groups.keys.message_keys import time_of
@@ -8,38 +7,45 @@ from luxrelay.node.core.groups.keys.parks import ORDER_BYTES
 from luxrelay.node.store import StoredMessage
 
 KEYS_MAX: Final = 65_536
-"""Keys that are remembered, those that have run last."""
+"""At least so many keys are remembered, those that have run last, and at most twice as many."""
 PROMPT_MS: Final = 1000
 """A message of a forgotten key is taken for late only if it took longer to arrive."""
 
 
 class BegunKeys:
-    """Since this relay last began to coordinate the group."""
+    """Remembers the place of each key's newest job since this relay began to coordinate."""
 
     def __init__(self, since_ms: int = 0) -> None:
-        self._places = OrderedDict[bytes, bytes]()
+        self._places: dict[bytes, bytes] = {}
+        self._older: dict[bytes, bytes] = {}
+        """What `_places` had when it was last full. It is forgotten as a whole, which is cheap."""
+        self._newest = b""
         self._forgotten_ms = since_ms
         """No other key has run a job with a later date."""
 
     def __contains__(self, key: bytes) -> bool:
-        return key in self._places
+        return key in self._places or key in self._older
 
-    def begin(self, key: bytes, place: bytes, message: StoredMessage, repeats_ms: int) -> bool:
-        """Note that a job begins; return whether a newer one of its key may have gone before.
+    def begin(
+        self, keys: set[bytes], place: bytes, message: StoredMessage, repeats_ms: int
+    ) -> set[bytes]:
+        """Note that jobs of a message begin; return the keys that may have run a newer one.
 
         What was here by ``repeats_ms`` is marked as a possible repeat, so nothing is guessed of it.
         """
-        places = self._places
-        if (newest := places.get(key)) is not None:
-            places.move_to_end(key)
-            if place[:ORDER_BYTES] < newest[:ORDER_BYTES]:
-                return True
-            places[key] = place
-            return False
-        places[key] = place
-        if len(places) > KEYS_MAX:
-            self._forgotten_ms = max(self._forgotten_ms, time_of(places.popitem(last=False)[1]))
+        place, overtaken = place[:ORDER_BYTES], dict[bytes, bytes]()
+        if place < self._newest:
+            for table in (self._older, self._places):
+                overtaken |= {x: table[x] for x in table.keys() & keys if place < table[x]}
+        late = set(overtaken)
         was_slow = message.received_at - message.header.timestamp > PROMPT_MS
-        return (
-            was_slow and message.received_at > repeats_ms and time_of(place) <= self._forgotten_ms
-        )
+        if was_slow and message.received_at > repeats_ms and time_of(place) <= self._forgotten_ms:
+            late.update(key for key in keys if key not in self)
+        self._newest = max(place, self._newest)
+        self._places |= dict.fromkeys(keys, place)
+        self._places |= overtaken
+        if len(self._places) >= KEYS_MAX:
+            forgotten = max(self._older.values(), default=b"")
+            self._forgotten_ms = max(self._forgotten_ms, time_of(forgotten))
+            self._older, self._places = self._places, {}
+        return late

@@ -18,6 +18,7 @@ from luxrelay.node.core.groups.jobs.dispatch import (
     KEPT_BYTES_MAX,
 )
 from luxrelay.node.core.groups.jobs.open_jobs import OpenJobs
+from luxrelay.node.core.groups.lanes.pace import ReadPace
 from luxrelay.node.core.groups.lanes.schedule import ReadSchedule
 from luxrelay.node.core.groups.losses.loss_reports import LossReports
 from luxrelay.node.core.groups.values import (
@@ -67,6 +68,7 @@ class GroupReader:
         self._schedule = schedule
         self._reports = reports
         self._limits = limits
+        self.pace = ReadPace()
         self._poll_s = min(CATCH_UP_POLL_S, limits.gap_wait_ms / 1000 or CATCH_UP_POLL_S)
 
     def read_later(self, name: NamespaceId, from_ms: int = 0) -> None:
@@ -102,10 +104,16 @@ class GroupReader:
         has_room = self.room and size_bytes < PACKS_BYTES_MAX
         return bool(dispatcher.members and has_room and not has_payloads)
 
+    def follow_pace(self, now: float) -> None:
+        """Begin or end a pause of `wants_read`."""
+        keys = self._jobs.key_order
+        size_bytes = keys.size_bytes and keys.size_bytes + self._jobs.packs.size_bytes
+        self.pace.update(now, size_bytes, keys.lines.ended, self._dispatcher.members)
+
     @property
     def wants_read(self) -> bool:
         """Whether `next_reads` is due."""
-        if not (self._schedule.is_due and self.can_read()):
+        if self.pace.paused_until or not (self._schedule.is_due and self.can_read()):
             return False
         return self._dispatcher.ready.count(self._schedule.oldest()) < READ_MAX
 

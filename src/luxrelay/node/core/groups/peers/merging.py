@@ -101,8 +101,8 @@ class PeerMerge:
         for job in jobs:
             if job.content_id in self._jobs:
                 found.append(JobFailure.of(self._jobs.retry_row(job)))
-            elif job.pack is not None and self._jobs.packs.job_of(job.content_id) is job:
-                whole = _progress_of(job.pack)
+            elif (pack := job.pack) and pack.job.pack is pack and pack.unfinished & job.records:
+                whole = _progress_of(pack)
                 failure = JobFailure.of(self._jobs.retry_row(job))._replace(record=job.record)
                 found.append(
                     failure._replace(content_id=whole.content_id, unfinished=whole.unfinished)

@@ -139,7 +139,7 @@ class WaitingDriver:
             return None
         if self.ids.is_urgent:
             return self._tidy_ids
-        if self._state.jobs.key_order.asked or self._state.jobs.key_order.needs_sweep:
+        if (rows := self._state.jobs.key_order.rows).asked or rows.needs_sweep:
             return self._follow_keys
         if self._state.waiting.has_surplus:
             return self._move_out
@@ -173,12 +173,12 @@ class WaitingDriver:
         questions = keys.questions()
 
         def follow() -> tuple[dict[bytes, bytes], bool]:
-            if keys.needs_sweep:
+            if keys.rows.needs_sweep:
                 self.table.wake_keys()
             return self.table.follow_keys(questions, ROWS_AHEAD, self._parts.clock_ms())
 
         if (found := await self._try(follow)) is not None:
-            keys.looked_up(questions, found[0], has_rows=found[1])
+            keys.rows.looked_up(questions, found[0], has_rows=found[1])
         return ()
 
     async def _move_out(self) -> Sequence[Gap]:
@@ -191,7 +191,9 @@ class WaitingDriver:
         async with self.rows_lock:
             if rows := waiting.surplus(trio.current_time()):
                 if added := await self._try(add):
-                    self._state.jobs.key_order.moved(entry for row in added for entry in row.keys)
+                    self._state.jobs.key_order.rows.moved(
+                        entry for row in added for entry in row.keys
+                    )
                     waiting.moved(added, trio.current_time())
                 else:
                     waiting.not_moved(rows, trio.current_time())

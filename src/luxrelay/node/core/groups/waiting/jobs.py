@@ -71,7 +71,7 @@ class WaitingJobs:
         if dispatcher.settings.ordered:
             return found
         keys = self._jobs.key_order
-        found |= {job: [] for job in keys.idle if job not in found}
+        found |= {job: [] for job in keys.lines.idle if job not in found}
         unread = self._jobs.unread_from()
         return {
             job: own
@@ -91,14 +91,14 @@ class WaitingJobs:
 
     def _are_many(self) -> bool:
         """Return whether enough of the waiting jobs can leave memory."""
-        if not (self._jobs.packs or self._jobs.key_order.idle):
+        if not (self._jobs.packs or self._jobs.key_order.lines.idle):
             return True
         return sum(starmap(self._load, self._movable().items())) > IN_MEMORY_MAX
 
     @property
     def uncounted(self) -> int:
         """The jobs in memory that take no place; bounded, in case the disk refuses them."""
-        waiting = self._delayed() + len(self._jobs.key_order.idle)
+        waiting = self._delayed() + len(self._jobs.key_order.lines.idle)
         return min(2 * IN_MEMORY_MAX, waiting + self._jobs.dispatcher.suspects)
 
     @property
@@ -108,7 +108,9 @@ class WaitingJobs:
             return True
         keys = self._jobs.key_order
         keyed = keys.size_bytes and (keys.size_bytes + self._jobs.packs.size_bytes) // KEYED_BYTES
-        return max(self._delayed() + len(keys.idle), keyed) > IN_MEMORY_MAX and self._are_many()
+        return (
+            max(self._delayed() + len(keys.lines.idle), keyed) > IN_MEMORY_MAX and self._are_many()
+        )
 
     def check_holes(self, name: NamespaceId) -> None:
         """Learn that a lane may have more unread ranges."""
@@ -208,14 +210,14 @@ class WaitingJobs:
         for name, own in by_lane(rows).items():
             _, _, count, failed = lanes[name].on_disk
             lanes[name].on_disk = OnDisk(*spans[name], count - len(own), failed - _failed(own))
-            self._jobs.key_order.taken(entry for row in own for entry in row.keys)
+            self._jobs.key_order.rows.taken(entry for row in own for entry in row.keys)
             lanes.changed.add(name)
             for row in own:
                 self.lately_moved.pop(row.content_id, None)
 
     def table_lost(self) -> None:
         """Have everything read again that may have had a row."""
-        self._jobs.key_order.table_lost()
+        self._jobs.key_order.rows.table_lost()
         self.lately_moved.clear()
         for name, lane in self._jobs.lanes.items():
             if lane.on_disk.rows:

@@ -2,7 +2,8 @@
 
 Senders publish plain messages and packs that mix keys. Two relays acknowledge each, and the third
 gets it later. Workers succeed and fail, an operator retries or skips dead letters or resets the
-group, and the coordinator is killed or stopped. Workers come back after different times. A job
+group, and the coordinator is killed or stopped. Workers come back after different times, and
+some take several records of a key in one lease, of which they may give back the rest. A job
 *precedes* another of its key if one process sent it first, or if it was acknowledged before the
 other was sent.
 
@@ -18,7 +19,7 @@ other was sent.
 
 import random
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import count
 from unittest.mock import patch
 
@@ -30,6 +31,7 @@ from luxrelay.bus import topic_namespace as namespace_of
 from luxrelay.bus.model.groups import JoinRequest, MemberReport, id_of_job
 from luxrelay.bus.records.dead_letter import REFUSED_JOB, letter_of_line
 from luxrelay.bus.records.envelope import MessageEnvelope, wrap
+from luxrelay.bus.records.index_sets import bits_of
 from luxrelay.bus.records.order import record_order
 from luxrelay.bus.records.pack import pack
 from luxrelay.node.core.access.auth import Caller, Scope
@@ -76,7 +78,7 @@ class Sender:
 
 
 class History:
-    sizes = 1, 1, 2, 5
+    sizes = 1, 1, 2, 5, 7
     retries_ms = 0, 300
 
     def __init__(self, seed, stores, folder):
@@ -347,6 +349,7 @@ class Worker:
         self._history = history
         self._name = name
         self._window = history.rng.choice([1, 4])
+        self._chained = history.rng.choice([0, 2, 5])
         self._holding = set()
         self._unsent = []
         self._due = trio.Event()
@@ -379,20 +382,55 @@ class Worker:
         member = runner.join(request, lambda: self._due.set())  # noqa: PLW0108
         await runner.holders.announce()
         history.serving = groups
-        self._unsent.append(MemberReport(window=self._window, records=True))
-        while history.coordinator is relay and relay.groups is groups:
+        self._unsent.append(
+            MemberReport(window=self._window + self._chained, records=True, chained=self._chained)
+        )
+
+        def is_connected():
+            return history.coordinator is relay and relay.groups is groups
+
+        while is_connected():
             self._due = trio.Event()
             reports, self._unsent = self._unsent, []
             for report in reports:
                 self._holding -= {*report.ack, *report.nak, *report.reject}
                 runner.report(member, report)
             for delivery in member.drain().deliveries:
-                self._holding.add(delivery.content_id)
-                is_void = isinstance(member.jobs.get(delivery.content_id), BareLease)
-                job = history.begin(delivery, is_void=is_void)
-                history.nursery.start_soon(self._work, delivery, job, history.resets - is_void)
+                for first, *rest in self._chains_in(delivery):
+                    run = self._begin(first, member)
+                    history.nursery.start_soon(self._run_chain, run, rest, member, is_connected)
             with trio.move_on_after(0.5):
                 await self._due.wait()
+
+    def _chains_in(self, delivery):
+        chains = {}
+        for each in delivery.singles():
+            key = self._history.jobs[each.content_id].key if delivery.chained_by else None
+            chains.setdefault(key or each.content_id, []).append(each)
+        assert sum(len(each) - 1 for each in chains.values()) <= self._chained
+        return chains.values()
+
+    def _begin(self, delivery, member):
+        history = self._history
+        self._holding.add(delivery.content_id)
+        is_void = isinstance(member.jobs.get(delivery.content_id), BareLease)
+        return delivery, history.begin(delivery, is_void=is_void), history.resets - is_void
+
+    async def _run_chain(self, run, rest, member, is_connected):
+        """Run the records of one key in order; a lost connection drops those that are left."""
+        while (report := await self._work(*run)).ack and rest and is_connected():
+            if self._history.rng.random() < 0.1:
+                break
+            self._send(report)
+            run = self._begin(rest.pop(0), member)
+        if rest and is_connected():
+            pack_id = rest[0].message.header.content_id
+            report = replace(report, release_records={pack_id: bits_of(x.record for x in rest)})
+        self._send(report)
+
+    def _send(self, report):
+        self._unsent.append(report)
+        self._due.set()
 
     async def _work(self, delivery, job, resets):
         history = self._history
@@ -412,5 +450,4 @@ class Worker:
         else:
             job.has_ended = job.has_succeeded = True
             report = MemberReport(ack=[name])
-        self._unsent.append(report)
-        self._due.set()
+        return report
