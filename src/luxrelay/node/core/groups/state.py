@@ -384,10 +384,10 @@ class GroupMachine:
         if not job.is_retry:
             return self.jobs.key_order.key_of(job)
         retry = self.retry_jobs.row_of(job)
-        if job.error.startswith(REFUSED_JOB) or not self.dispatcher.settings.by_key:
-            return None
         if self.is_parked_for(retry) and (park := self.parks.of_letter(retry.letter_id.hex())):
             return park.key, park.place
+        if job.error.startswith(REFUSED_JOB) or not self.dispatcher.settings.by_key:
+            return None
         return (retry.key, retry.place) if retry.key else None
 
     def park(self, job: GroupJob, letter_id: ContentId, now_ms: int) -> None:
