@@ -6,7 +6,7 @@ slices. Only usual cells are read here; `decode_fields` remains the rule for all
 
 from collections.abc import Sequence
 from itertools import repeat
-from typing import Final, NamedTuple
+from typing import Final
 
 from luxrelay.bus.records.envelope import (
     ATTRIBUTES_MAX,
@@ -19,15 +19,12 @@ from luxrelay.bus.records.fields import DELETION_KIND, RECORD_KIND
 _EMPTY_CELL: Final = RECORD_KIND.encode() + b"\0"
 
 
-class FieldColumns(NamedTuple):
-    """The parts of some well-formed cells, by index."""
-
-    firsts: Sequence[str]
-    """Each is a kind, followed by the id if there is one."""
-    keys: Sequence[str]
-    attributes: Sequence[tuple[Sequence[str], Sequence[str]]]
-    """The names and the values of their first attributes, of their second ones, and so on. A
-    record that has fewer has empty names there."""
+type FieldColumns = tuple[Sequence[str], Sequence[str], Sequence[_Attribute]]
+"""The parts of some well-formed cells, by index: each kind with its id, if there is one; the keys;
+and their first attributes, their second ones, and so on. It is unpacked for each record, which
+Python does several times faster for a plain tuple than for a named one."""
+type _Attribute = tuple[Sequence[str], Sequence[str]]
+"""Names and values. A record that has fewer attributes has an empty name."""
 
 
 def decode_columns(cells: Sequence[bytes]) -> FieldColumns | None:
@@ -55,7 +52,7 @@ def decode_columns(cells: Sequence[bytes]) -> FieldColumns | None:
     if not (_has_valid_kinds(firsts, keys) and _has_valid_names(names, count)):
         return None
     attributes = [(each, parts[3 + 2 * at :: width]) for at, each in enumerate(names)]
-    return FieldColumns(firsts, keys, attributes)
+    return firsts, keys, attributes
 
 
 def _has_valid_kinds(firsts: Sequence[str], keys: Sequence[str]) -> bool:

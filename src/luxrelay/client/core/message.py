@@ -268,7 +268,7 @@ class MessageSource:
         attempt: int = 1,
     ) -> TopicMessage:
         """Return the message with one of `indexes`."""
-        made = _draft_of(kind)()  # type: ignore[arg-type]
+        made = _PlainDraft() if kind is TopicMessage else _draft_of(kind)()  # type: ignore[arg-type]
         made.payload = self._payloads[index]
         made.late = late
         made.attempt = attempt
@@ -334,6 +334,9 @@ def _draft_of(kind: type) -> Any:
     """Return a class with the same slots that is not frozen, and so is quick to fill."""
     writable = {name: getattr(object, name) for name in ("__init__", "__setattr__", "__delattr__")}
     return type("Draft", (kind,), {"__slots__": (), **writable})
+
+
+_PlainDraft: Final = _draft_of(TopicMessage)
 
 
 class _Done:

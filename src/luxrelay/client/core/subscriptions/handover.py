@@ -68,7 +68,12 @@ class ThreadHandover:
             if is_due and not appender.append(self._last(index, unwritten)):
                 return None
         opened = open_message(self._messages[index], self._number + index, receiving)
-        return opened if opened and self._handlings.put(index, opened[1]) else None
+        if not (opened and self._handlings.put(index, opened[1])):
+            return None
+        # Kept until the loop looks again, each further pack would need memory that is new and cold.
+        if isinstance(previous, OpenPack):
+            previous.release()
+        return opened
 
     def take_back(self, log: PositionLog) -> list[tuple[Message, Handling]]:
         """Return the taken messages, of which all but the last are handled."""

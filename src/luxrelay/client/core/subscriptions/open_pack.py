@@ -44,7 +44,7 @@ class OpenPack:
         self.due: Sequence[int] = [x for x in shown if not inside(handled, x)] if handled else shown
         self.save: Callable[[int], object] | None = None
         """Saves that the records before an index are handled."""
-        self._make = make
+        self._make: Callable[[int], TopicMessage] | None = make
         self._rest = iter(self.due)
         self._call = RETURNED
         """The one that has taken the last record."""
@@ -52,14 +52,15 @@ class OpenPack:
     def take(self, receiving: Receiving) -> TopicMessage | None:
         """Return the next record; None if there is none, or if `give_back` has to come first."""
         index = None
+        make = self._make  # first: once the last index is taken, another thread may `release`
         try:
-            if self._call.raised:
+            if make is None or self._call.raised:
                 return None
             for index in self._rest:
                 self._call = receiving
                 if (save := self.save) is not None:
                     save(index)
-                return self._make(index)
+                return make(index)
         except BaseException:
             if index is not None:
                 self._call = _RAISED
@@ -84,6 +85,10 @@ class OpenPack:
     def before(self, count: int) -> Records:
         """Return what is handled once so many of `due` are."""
         return self.records.below(self.due[count]) if count < len(self.due) else self.records
+
+    def release(self) -> None:
+        """Free the records, once all of them count as handled."""
+        self._make = None
 
     def give_back(self) -> None:
         """Have a record taken again whose call has raised; only the loop calls this."""
