@@ -11,6 +11,8 @@ as a message of its own. A malformed cell says nothing, and its record keeps the
 Source: docs/reference/wire-formats.md.
 """
 
+# Joining refuses what is no text. Formatting would take it, and adding would ask a subclass of str.
+# ruff: noqa: FLY002
 from collections.abc import Mapping
 from itertools import chain
 from typing import Final, NamedTuple
@@ -18,6 +20,7 @@ from typing import Final, NamedTuple
 from luxrelay.bus.records.envelope import (
     ATTRIBUTES_MAX,
     ID_BYTES_MAX,
+    KEY_BYTES_MAX,
     MessageEnvelope,
     are_own_names,
     read_envelope,
@@ -38,6 +41,11 @@ _RECORD_BYTE: Final = RECORD_KIND.encode()
 _SHORT_BYTES: Final = ID_BYTES_MAX
 _FEW_PARTS: Final = ATTRIBUTES_MAX
 """A cell within both of these breaks no limit, so nothing else has to be measured."""
+_FEW_ATTRIBUTES: Final = ATTRIBUTES_MAX - 1
+"""In an envelope the record key is an attribute too."""
+_NAMES_CACHED: Final = 1024
+_valid_names: Final[dict[str, str]] = {}
+"""Names of attributes that have passed all checks, each as a cell has it."""
 
 
 class Fields(NamedTuple):
@@ -62,40 +70,42 @@ def encode_fields(
     deleted: bool = False,
 ) -> bytes:
     """Return a record's cell; raises as `MessageEnvelope.encode` does."""
-    if not deleted and id != "" and key != "":
-        # A short cell breaks no limit, so it is enough that it has no further zero.
-        zeros = 1
-        try:
-            # Adding, unlike formatting, refuses what is no text.
-            text = _EMPTY_CELL if id is None else RECORD_KIND + id + "\0"
-            if key is not None:
-                text += key
-            if attributes is not None:
-                text = _with_attributes(text, attributes)
-                zeros += 2 * len(attributes)
-            cell = text.encode()
-        except TypeError, UnicodeEncodeError:
-            pass  # the envelope has the errors
-        else:
-            if _EMPTY_BYTES < len(cell) <= _SHORT_BYTES and cell.count(0) == zeros < _FEW_PARTS:
-                return cell
-    fields = Fields({} if attributes is None else attributes, id, key, deleted)
+    # Each `send` comes here, so a usual cell is made without a call, and with the fewest checks.
+    try:
+        is_usual = not deleted
+        text = _EMPTY_CELL
+        if id is not None:
+            is_usual = is_usual and 0 < len(str.encode(id)) <= ID_BYTES_MAX and "\0" not in id
+            text = "".join((RECORD_KIND, id, "\0"))
+        if key is not None:
+            is_usual = is_usual and len(key) > 0 and "\0" not in key
+            text = "".join((text, key))
+        if attributes is not None:
+            is_usual = is_usual and type(attributes) is dict and len(attributes) <= _FEW_ATTRIBUTES
+            for name, value in attributes.items() if is_usual else ():
+                is_usual = is_usual and "\0" not in value
+                text = "".join((text, _valid_names[name], value))
+        # Within the limit of a record key, a cell breaks no other.
+        if is_usual and _EMPTY_BYTES < len(cell := text.encode()) <= KEY_BYTES_MAX:
+            return cell
+    except TypeError, UnicodeEncodeError, KeyError:
+        pass  # the envelope has the errors
+    return _checked_cell(Fields({} if attributes is None else attributes, id, key, deleted))
+
+
+def _checked_cell(fields: Fields) -> bytes:
+    """Return any record's cell, and remember the names of its attributes as valid."""
     fields.envelope().encode()
     if not any(fields):
         return b""
-    kind = DELETION_KIND if deleted else RECORD_KIND
-    parts = kind + (id or ""), key or "", *chain.from_iterable(fields.attributes.items())
+    if len(_valid_names) >= _NAMES_CACHED:
+        _valid_names.clear()
+    for name in fields.attributes:
+        _valid_names[name] = "".join(("\0", name, "\0"))
+    kind = DELETION_KIND if fields.deleted else RECORD_KIND
+    first = "".join((kind, fields.id or ""))
+    parts = first, fields.key or "", *chain.from_iterable(fields.attributes.items())
     return "\0".join(parts).encode()
-
-
-def _with_attributes(text: str, attributes: Mapping[str, str]) -> str:
-    """Return the text of a cell; empty if its attributes need all checks."""
-    if type(attributes) is not dict or not are_own_names(names := tuple(attributes)):
-        return ""
-    parts = [text] * (1 + 2 * len(names))
-    parts[1::2] = names
-    parts[2::2] = attributes.values()
-    return "\0".join(parts)
 
 
 def decode_fields(cell: bytes) -> Fields:

@@ -228,6 +228,31 @@ def test_a_cell_takes_just_what_an_envelope_takes(attributes, job_id, key, delet
         assert unwrap(head)[0] == fields.envelope()
 
 
+def test_names_that_were_valid_before_spare_no_other_check():
+    names = [str(number) for number in range(64)]
+    full = encode_fields(dict.fromkeys(names, ""))
+
+    assert encode_fields(dict.fromkeys(names, "")) == full
+    for fields in (
+        (dict.fromkeys(names, ""), None, "k"),
+        ({"0": "a\0"},),
+        ({"0": 1},),
+        ({"0": "v" * 16_384},),
+        ({"0": ""}, "é" * 128),
+        ({"0": ""}, None, "é" * 513),
+    ):
+        with pytest.raises(BusArgumentError):
+            encode_fields(*fields)
+
+
+def test_a_subclass_of_text_changes_no_field():
+    from markupsafe import Markup
+
+    for _ in range(2):  # the first call has to check the name
+        cell = encode_fields({Markup("a"): Markup("<b>")}, "<i>", Markup("<k>"))
+        assert decode_fields(cell) == Fields({"a": "<b>"}, "<i>", "<k>")
+
+
 def test_a_retry_keeps_its_key_and_its_flags():
     envelope = MessageEnvelope(retry=True, groups=("workers",), key="S17", deleted=True)
     assert unwrap(envelope.encode())[0] == envelope
