@@ -886,6 +886,9 @@ class PublishError(RemoteError):
     withdrawn: bool = False
     """From ``publish`` or ``send``: its message is not stored and never will be, so publishing it
     again makes no duplicate. If False, it may be stored already, or later."""
+    unsent: Any = None
+    """From ``send_arrow``: a table of the rows that were not queued. None of them is among
+    ``payloads``."""
     budget: Any = None
     """If a user's budget is full, its ``unit``, ``limit``, ``excess`` and ``frees_in_ms``."""
 

@@ -226,7 +226,7 @@ def _run(arguments: argparse.Namespace) -> int:
                     with sigterm.finishing():  # a pipe cannot give these lines again
                         batch = lines
                         read += len(batch)
-                        _publish(client, topic, fields.calls(batch), arguments.proof)
+                        _publish(client, topic, fields, batch, arguments)
                         before_batch = client.stats
                         batch = []
         except BaseException as error:
@@ -247,14 +247,22 @@ def _run(arguments: argparse.Namespace) -> int:
 
 
 def _publish(
-    client: Client, topic: str, calls: Iterable[tuple[bytes, dict[str, Any]]], proof: Path | None
+    client: Client,
+    topic: str,
+    fields: RecordFields,
+    batch: list[bytes],
+    arguments: argparse.Namespace,
 ) -> None:
-    for payload, options in calls:
-        if proof is None:
-            client.send(topic, payload, **options)
-        else:
-            with _new_proof(proof) as file:
+    if arguments.proof is not None:
+        for payload, options in fields.calls(batch):
+            with _new_proof(arguments.proof) as file:
                 file.write(client.publish(topic, payload, **options).proof(payload))
+    elif len(batch) == 1:  # only a single message may have a sidecar
+        for payload, options in fields.calls(batch):
+            client.send(topic, payload, **options)
+    else:
+        for run in fields.runs(batch):
+            client._send_run(topic, run)  # noqa: SLF001  lines need no pyarrow
     client.flush()  # while input is waited for, nobody would notice a failure
 
 

@@ -38,7 +38,7 @@ from luxrelay.client.core.backoff import WAIT_S, patiently
 from luxrelay.client.core.envelope import PayloadWrapper, with_attributes
 from luxrelay.client.core.event_log import log_event
 from luxrelay.client.core.history import HistoryPage, read_history
-from luxrelay.client.core.lanes.run import Sendable
+from luxrelay.client.core.lanes.run import Run, Sendable
 from luxrelay.client.core.lanes.sender import PublisherStats
 from luxrelay.client.core.lanes.table import PublishLaneTable
 from luxrelay.client.core.moving import leave_if_impaired
@@ -63,6 +63,7 @@ from luxrelay.errors import ClientArgumentError, ClientFileError
 if TYPE_CHECKING:
     from luxrelay.bus.model.resolution import Resolution
     from luxrelay.client import workers
+    from luxrelay.client.arrow.table import TableRecords
     from luxrelay.client.core.message import TopicMessage
     from luxrelay.client.core.subscriptions.start import Start
     from luxrelay.client.group import Group
@@ -81,6 +82,18 @@ def _connection(relays: Relays, token: str | TokenCallback | None) -> Connection
             "a connection has its token", where="token", hint="give it to connect()"
         )
     return relays
+
+
+def _table_records(topic: str | bytes, table: Any) -> TableRecords:
+    """Check the arguments of ``send_arrow``, also the topic of a table without rows."""
+    namespace_of(name_or_id(topic))
+    try:
+        from luxrelay.client.arrow.table import TableRecords
+    except ModuleNotFoundError as error:
+        what = f"it needs {error.name}, which is not installed"
+        hint = "install pyarrow and numpy, as the extra luxrelay[spark] does"
+        raise ClientArgumentError(what, where="send_arrow", hint=hint) from error
+    return TableRecords(table)
 
 
 class AsyncClient(OpensOnUse):
@@ -282,6 +295,30 @@ class AsyncClient(OpensOnUse):
         )
         if ciphertext or not self._lanes.send_here(topic, blob):
             await self._lanes.send(topic, blob, ciphertext)
+
+    async def send_arrow(self, topic: str | bytes, table: Any) -> None:
+        """Queue each row of an Arrow table as a record, as `send` would; needs pyarrow and NumPy.
+
+        All rows are checked before the first is queued. The columns are those of ``read_arrow``:
+        ``payload``, and optionally ``key``, ``deleted``, ``id``, ``attributes`` and ``delay_s``,
+        where null leaves the argument out. The rows keep their order, unless there is a column
+        ``key_order`` to sort them by. Other columns are ignored. A call that is cancelled may have
+        queued some of the first rows.
+
+        Args:
+            topic: Content topic, such as ``/chat/1/room``, or its namespace id of 20 bytes.
+            table: Whatever ``pyarrow.table`` takes, such as a table of pyarrow, pandas or Polars.
+
+        Raises:
+            ClientArgumentError: a column or a row cannot be sent; then no row is queued.
+            PublishError: an earlier message to this topic was refused, or the queue stayed full.
+                Its ``unsent`` has the rows that are not queued.
+        """
+        self._require_open()
+        records = await self._core.runtime.compute(partial(_table_records, topic, table))
+        with records.returning_unsent():
+            for run in records.runs():
+                await self._send_run(topic, run)
 
     async def flush(self) -> None:
         """Wait until every queued message is stored.
@@ -656,12 +693,10 @@ class AsyncClient(OpensOnUse):
         self._require_open()
         return await self._lanes.lane(topic).publish(blob, ciphertext, timeout_s=timeout_s)
 
-    async def _send_records(
-        self, topic: str, payloads: list[bytes], cells: list[bytes] | None
-    ) -> None:
+    async def _send_run(self, topic: str | bytes, run: Run, wait_s: float | None = None) -> None:
         await self._core.runtime.share()
         self._require_open()
-        await self._lanes.lane(topic).send_records(payloads, cells)
+        await self._lanes.lane(topic).send_run(run, wait_s, packs=self._wrapper.packs)
 
     async def _send_queued(
         self,
@@ -836,7 +871,6 @@ class Client(BlockingForm[AsyncClient]):
         """
         if not (
             self._only_queues[0]
-            and self._open
             and ciphertext is None
             and not (delay_s or deleted)
             and self._lanes.send_record(topic, payload, attributes, id, key)
@@ -875,9 +909,22 @@ class Client(BlockingForm[AsyncClient]):
             self._lanes = inner._lanes  # noqa: SLF001
             self._only_queues[0] = 1
 
-    def _send_records(self, topic: str, payloads: list[bytes], cells: list[bytes] | None) -> None:
-        """Queue up to a pack's number of records, inside a ``with`` block; raises as `send`."""
-        self._call(self._inner._send_records, topic, payloads, cells, publish_s=self._wait_s)  # noqa: SLF001
+    def send_arrow(self, topic: str | bytes, table: Any) -> None:
+        """Queue each row of an Arrow table as a record; see `AsyncClient.send_arrow`.
+
+        It also flushes wherever `send` does.
+        """
+        self._open_inner()
+        records = _table_records(topic, table)
+        with records.returning_unsent():
+            for run in records.runs():
+                self._send_run(topic, run)
+            self._secure_queue(self._kept.flush)
+
+    def _send_run(self, topic: str | bytes, run: Run) -> None:
+        """Queue checked records; after an error the run has those that are not queued."""
+        wait_s = self._wait_for_room_s(self._wait_s)
+        self._call(self._inner._send_run, topic, run, wait_s, publish_s=wait_s)  # noqa: SLF001
 
     def flush(self) -> None:
         """Return once everything is stored; see `AsyncClient.flush`."""
@@ -1073,6 +1120,7 @@ class Client(BlockingForm[AsyncClient]):
 
     def _finish(self, error: BaseException | None, *, by_receiver: bool = False) -> None:
         """Close the parts, then the client; ``by_receiver`` counts for this thread's messages."""
+        self._only_queues[0] = 0
         with ExitStack() as stack:  # each is closed, whatever another one raises
             stack.callback(super()._finish, error)
             for part in list(self._parts):

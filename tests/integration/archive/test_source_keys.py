@@ -17,6 +17,7 @@ from luxrelay.bus.records.fields import encode_fields
 from luxrelay.bus.records.order import record_order
 from luxrelay.bus.records.pack import new_pack
 from luxrelay.client import LaneSigner
+from luxrelay.client.arrow.table import TableRecords
 from luxrelay.errors import ArchiveArgumentError
 from luxrelay.node.store import IncomingMessage, RelayStoreConfig
 from luxrelay.node.store.messages import PutOutcome
@@ -96,6 +97,10 @@ def test_the_source_and_the_archive_have_keys_in_the_order_of_tables(feed, tmp_p
     assert without["attributes"][3].as_py() == [("luxrelay.key", "a"), ("luxrelay.deleted", "")]
     assert without["attributes"][4:].to_pylist() == [None] * 4
     assert not {*names[1:]} & {*without.column_names}
+    for table in read, without:  # as `send_arrow` would send them
+        (run,) = TableRecords(table).runs()
+        assert run.payloads[:4] == [b"0", b"1" * 999, b"2", b""]
+        assert run.cells[:4] == [encode_fields({"n": "1"}, key="a"), *cells]
 
 
 @pytest.mark.parametrize(

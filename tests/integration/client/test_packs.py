@@ -1,5 +1,6 @@
 """Packs through a real relay, which needs to know nothing of them."""
 
+import gc
 import json
 import threading
 
@@ -7,6 +8,9 @@ import pytest
 
 from luxrelay import Client, DeadLetter
 from luxrelay.bus.records.fields import encode_fields
+from luxrelay.client import PublisherConfig
+from luxrelay.client.core.lanes.run import Run
+from luxrelay.client.core.message import MessageSource
 
 from .conftest import PATIENCE_S, ROOM
 from .test_get_started import begin, run
@@ -41,6 +45,19 @@ def test_threads_send_records_and_a_reader_gets_each_in_order(relay, topic, capl
     assert "as one payload" not in caplog.text
 
 
+def test_a_reader_frees_the_records_of_the_packs_that_it_has_handled(relay, topic):
+    config = PublisherConfig(queue_bytes_max=1000)
+    with Client(relay, pack=True, config=config) as client:
+        client.send_arrow(topic, {"payload": ["x"] * 200})
+        client.flush()
+        with client.subscribe(topic) as subscription:
+            for _ in range(20):
+                for _ in range(10):
+                    subscription.receive(PATIENCE_S)
+                sources = (x for x in gc.get_objects() if type(x) is MessageSource)
+                assert sum(x.topic == topic and bool(x._payloads) for x in sources) <= 2
+
+
 @pytest.mark.parametrize("packs", [True, False])
 def test_a_dead_letter_gives_the_records_of_its_job(relay, topic, packs):
     with Client(relay, pack=packs) as client:
@@ -71,7 +88,7 @@ def test_a_record_that_fails_its_program_is_a_dead_letter_and_a_retry_alone(
     begin(["dev", "--port", "0"], "dev.log", "ready;")
     cells = [b"", encode_fields({"n": "1"}), b""]
     with Client(pack=True) as publisher:
-        publisher._send_records(ROOM, [b"a", b"bad", b"c"], cells)
+        publisher._send_run(ROOM, Run([b"a", b"bad", b"c"], cells))
     script = 'x=$(cat); echo "$x $JOB_ATTRIBUTES $JOB_ID" >> "$0"; [ "$x" != bad ]'
     words = ["group", "work", ROOM, "g", "--max-attempts", "1", "--", "sh", "-c", script]
     begin([*words, str(seen := tmp_path / "seen")], "work.log", "exit code 1")

@@ -33,7 +33,7 @@ class Mixed(Relays):
 
     def submit_pack(self, numbers):
         with self.client(NEW, key=self.folder / "sender.pem", replicas=2, pack=True) as client:
-            client._send_records(TOPIC, [b"%d" % each for each in numbers], None)
+            client.send_arrow(TOPIC, {"payload": [b"%d" % each for each in numbers]})
 
     def numbers(self, number, count):
         return list(map(int, self.work(number, count)))

@@ -164,13 +164,25 @@ class LineSplitter:
             OSError: a line is too long, or no text.
 
         """
-        parts = (chunk if self._raw else self._transcoder.feed(chunk, final=final)).split(b"\n")
-        for part, following in pairwise(parts):
+        data = chunk if self._raw else self._transcoder.feed(chunk, final=final)
+        parts = data.split(b"\n")
+        # Only the first line has a beginning in an earlier chunk.
+        is_plain = self._is_plain(data)
+        for part, following in pairwise(parts[:2] if is_plain else parts):
             self._append(part)
             yield self._finish(b"\n" + following[:1])
+        if is_plain:
+            whole = parts[1:-1]
+            self._count += len(whole)
+            yield from whole
         self._append(parts[-1])
         if final and (self._partial if self._raw else _LINE_MARKS.sub(b"", self._partial)):
             yield self._finish(b"")
+
+    def _is_plain(self, data: bytes) -> bool:
+        """Return whether `_finish` would neither change nor refuse any line within some bytes."""
+        special = () if self._raw else (b"\0", b"\r", codecs.BOM_UTF8)
+        return len(data) <= self._bytes_max and not any(each in data for each in special)
 
     def _append(self, part: bytes) -> None:
         self._partial += part

@@ -13,9 +13,10 @@ Source: docs/reference/wire-formats.md.
 """
 
 import struct
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from compression import zstd
 from io import BytesIO
+from operator import add
 from typing import Final, NamedTuple
 
 from luxrelay.bus.records.fields import Row
@@ -57,6 +58,13 @@ def rows_in(columns: Columns) -> list[Row]:
     """Return the records of some columns."""
     payloads, cells = columns
     return list(zip(payloads, cells or [b""] * len(payloads), strict=True))
+
+
+def record_sizes(columns: Columns) -> Iterator[int]:
+    """Yield the bytes of each record's payload and cell together."""
+    payloads, cells = columns
+    sizes = map(len, payloads)
+    return map(add, sizes, map(len, cells), strict=True) if cells else sizes
 
 
 def encode_body(columns: Columns, *, compress: bool, pad: bool) -> bytes:

@@ -5,14 +5,19 @@ shrank, aims a little below the limit, and tries again with fewer records if it 
 """
 
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache, partial
 from itertools import accumulate, groupby, islice, repeat
-from operator import add
 from typing import Final, cast
 
 from luxrelay.bus.constants import MAX_BLOB_BYTES
-from luxrelay.bus.records.body import EXPANDED_BYTES_MAX, EXPANSION_MAX, LENGTH_BYTES
+from luxrelay.bus.records.body import (
+    EXPANDED_BYTES_MAX,
+    EXPANSION_MAX,
+    LENGTH_BYTES,
+    Columns,
+    record_sizes,
+)
 from luxrelay.bus.records.fields import Row, old_cell, plain_blob
 from luxrelay.bus.records.pack import FIXED_BYTES, PACK_BYTES_MAX, RECORDS_MAX, new_pack, packs
 
@@ -30,9 +35,10 @@ _MEASURED_AT_ONCE: Final = 256
 class _TableSizes:
     """Measures records only as far as they are cut, because many more may be waiting."""
 
-    def __init__(self, payloads: Sequence[bytes], cells: Sequence[bytes] | None) -> None:
-        sizes = map(len, payloads)
-        self._later = accumulate(map(add, sizes, map(len, cells), strict=True) if cells else sizes)
+    def __init__(
+        self, payloads: Sequence[bytes], cells: Sequence[bytes] | None, sizes: Iterable[int] | None
+    ) -> None:
+        self._later = accumulate(sizes or record_sizes((payloads, cells)))
         self._ends = [0]
         self._count = len(payloads)
         self._row_bytes = LENGTH_BYTES * (2 if cells else 1)
@@ -68,6 +74,8 @@ class Packer:
         compress: bool = False,
         delay_ms: int = 0,
         lone_is_plain: bool = True,
+        sizes: Iterable[int] | None = None,
+        keeps_last: bool = False,
     ) -> Iterator[tuple[bytes, int]]:
         """Yield unsigned packs and plain messages in the records' order, each with its count.
 
@@ -80,10 +88,19 @@ class Packer:
             compress: Whether the topic allows that.
             delay_ms: The delay of all the records.
             lone_is_plain: False for a pack even of one record, as far as a blob has room for it.
+            sizes: Their `record_sizes`, if the caller has them.
+            keeps_last: Leave out the message with the last record, since more may come to fill it.
         """
         if version > 1:
+            table = _TableSizes(payloads, cells, sizes)
             found = self._new_packs(
-                payloads, cells, bytes_max, records_max, compress=compress, delay_ms=delay_ms
+                (payloads, cells),
+                table,
+                bytes_max,
+                records_max,
+                compress=compress,
+                delay_ms=delay_ms,
+                keeps_last=keeps_last,
             )
         elif version and not delay_ms:
             found = _old_packs(payloads, cells, bytes_max, records_max)
@@ -93,6 +110,8 @@ class Packer:
         blob_bytes_max = MAX_BLOB_BYTES - max(0, PACK_BYTES_MAX - bytes_max)
         first = 0
         for blob, count in found:
+            if keeps_last and first + count == len(payloads):
+                return
             if count > 1:
                 yield blob, count
             else:
@@ -106,15 +125,16 @@ class Packer:
 
     def _new_packs(
         self,
-        payloads: Sequence[bytes],
-        cells: Sequence[bytes] | None,
+        records: Columns,
+        table: _TableSizes,
         bytes_max: int,
         records_max: int,
         *,
         compress: bool,
         delay_ms: int,
+        keeps_last: bool,
     ) -> Iterator[tuple[bytes, int]]:
-        table = _TableSizes(payloads, cells)
+        payloads, cells = records
         room = bytes_max - FIXED_BYTES
         first = 0
         count_max = records_max
@@ -122,6 +142,8 @@ class Packer:
             tries = compress and not self._untried
             aim = min(EXPANDED_BYTES_MAX, _AIM * self._ratio * room) if tries else 0
             end = table.end_within(first, max(room, aim), count_max)
+            if keeps_last and end == len(payloads):  # not compressed only to be dropped
+                return
             columns = payloads[first:end], cells[first:end] if cells else None
             blob = new_pack(columns, compress=tries, delay_ms=delay_ms)
             size = table.size(first, end)

@@ -6,8 +6,10 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 from luxrelay.base.parsing.text import clean
-from luxrelay.bus.records.fields import encode_fields
-from luxrelay.errors import BusArgumentError, InputError, UsageError
+from luxrelay.bus.records.fields import Row, encode_fields
+from luxrelay.client.core.envelope import RECORD_BYTES_MAX, checked_cell
+from luxrelay.client.core.lanes.run import Run
+from luxrelay.errors import BusArgumentError, ClientArgumentError, InputError, UsageError
 
 _HINT: Final = "the messages before it are published; go on from this one"
 _DECODER: Final = json.JSONDecoder(parse_int=str, object_pairs_hook=tuple)
@@ -75,6 +77,26 @@ class RecordFields:
             elif self.is_message(line):
                 yield self._call(line)
 
+    def runs(self, lines: list[bytes]) -> Iterator[Run]:
+        """Yield the same messages as `calls` does, together; they must have no sidecar.
+
+        The messages before a line that cannot be sent come before its error.
+        """
+        delay_ms = 1000 * self._shared["delay_s"]
+        if not self._names and max(map(len, lines)) <= RECORD_BYTES_MAX:
+            self._lines += len(lines)
+            cell = _cell(b"", self._shared)
+            yield Run(lines.copy(), [cell] * len(lines) if cell else None, delay_ms)
+            return
+        rows: list[Row] = []
+        try:
+            for payload, options in self.calls(lines):
+                rows.append((payload, _cell(payload, options)))
+        except InputError, ClientArgumentError:
+            yield Run.of_rows(rows, delay_ms)
+            raise
+        yield Run.of_rows(rows, delay_ms)
+
     def _call(self, line: bytes) -> tuple[bytes, dict[str, Any]]:
         try:
             found = _values(line, self._names)
@@ -83,6 +105,12 @@ class RecordFields:
             what = error.what if isinstance(error, BusArgumentError) else str(error)
             raise InputError(what, where=f"{self._noun} {self._lines:,}", hint=_HINT) from None
         return b"" if self._shared["deleted"] else line, self._shared | found
+
+
+def _cell(payload: bytes, options: dict[str, Any]) -> bytes:
+    return checked_cell(
+        payload, options["attributes"], options["id"], options["key"], deleted=options["deleted"]
+    )
 
 
 def _values(line: bytes, names: dict[str, str]) -> dict[str, Any]:

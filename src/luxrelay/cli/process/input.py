@@ -86,8 +86,9 @@ def payload_batches(*, raw: bool) -> Iterator[list[bytes]]:
     """
     count, warned = 0, raw
     for batch in _line_batches(raw=raw):
-        for number, line in enumerate(() if warned else batch, count + 1):
-            if not is_text(line.decode(errors="surrogateescape")):
+        is_fine = warned or _is_utf8(b"\n".join(batch))
+        for number, line in enumerate(() if is_fine else batch, count + 1):
+            if not _is_utf8(line):
                 warned = True
                 print(
                     f"luxrelay: line {number:,} is not UTF-8; such lines are sent unchanged; save "
@@ -97,6 +98,10 @@ def payload_batches(*, raw: bool) -> Iterator[list[bytes]]:
                 break
         count += len(batch)
         yield batch
+
+
+def _is_utf8(data: bytes) -> bool:
+    return is_text(data.decode(errors="surrogateescape"))
 
 
 def _stdin_ready() -> bool:

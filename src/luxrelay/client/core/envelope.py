@@ -82,6 +82,24 @@ class PayloadWrapper:
         return enveloped(payload, envelope)
 
 
+def checked_cell(
+    payload: bytes,
+    attributes: Mapping[str, str] | None,
+    job_id: str | None,
+    key: str | None,
+    *,
+    deleted: bool,
+) -> bytes:
+    """Return the cell of a record of any size; raise `ClientArgumentError` as ``send`` does."""
+    queued = _PACKING.queued(payload, None, attributes, job_id, 0, key, deleted)
+    return (
+        queued[1] if isinstance(queued, tuple) else encode_fields(attributes, job_id, key, deleted)
+    )
+
+
+_PACKING: Final = PayloadWrapper(pack=True)
+
+
 def blob_of(queued: Sendable) -> bytes:
     """Return what ``send`` has queued as a plain message."""
     if isinstance(queued, DelayedRow):

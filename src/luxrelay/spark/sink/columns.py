@@ -8,7 +8,6 @@ from typing import Final
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 from pyspark.sql.types import (
     BinaryType,
     BooleanType,
@@ -25,20 +24,22 @@ from luxrelay.bus.namespace import MAX_PATH_BYTES
 from luxrelay.bus.records.envelope import MARKER, MessageEnvelope
 from luxrelay.bus.records.pack import PACK_BYTES_MAX
 from luxrelay.bus.sidecar import MAX_CIPHERTEXT_BYTES, TFHECiphertext
-from luxrelay.errors import BusArgumentError
-from luxrelay.spark.rows.records import ORDER
-from luxrelay.spark.sink.envelopes import EnvelopeCells, EnvelopeColumns, envelope_of
-from luxrelay.spark.sink.options import SinkOptions, refusal
-from luxrelay.spark.sink.ordering import sorted_by
-from luxrelay.spark.sink.publishing import MessageContent
-from luxrelay.spark.sink.records import (
+from luxrelay.client.arrow.envelopes import EnvelopeCells, envelope_of
+from luxrelay.client.arrow.records import (
     BYTES,
     RecordColumns,
     by_topic,
-    encoded_cells,
     is_utf8,
     lengths,
+    payloads_of,
+    usual_records,
 )
+from luxrelay.errors import BusArgumentError
+from luxrelay.spark.rows.records import ORDER
+from luxrelay.spark.sink.envelopes import EnvelopeColumns
+from luxrelay.spark.sink.options import SinkOptions, refusal
+from luxrelay.spark.sink.ordering import sorted_by
+from luxrelay.spark.sink.publishing import MessageContent
 from luxrelay.spark.sink.unpublishable import Unpublishable
 from luxrelay.spark.source.tasks.columns import UNWRAPPED
 
@@ -105,19 +106,12 @@ class Columns:
         self, batch: pa.RecordBatch, invalid: Unpublishable
     ) -> Iterator[tuple[str, MessageContent | RecordColumns]]:
         """Yield each stretch of records as a whole, and the rows between them one by one."""
-        attributes, job_id, delay, key, deleted = (
-            None if place is None else batch.column(place) for place in self.envelope
+        fields = (None if place is None else batch.column(place) for place in self.envelope)
+        records, is_record = usual_records(
+            batch.column(self.payload), *fields, bytes_max=PACK_BYTES_MAX
         )
-        cells = encoded_cells(len(batch), attributes, job_id, key, deleted)
-        records = RecordColumns(self._payloads(batch), cells)
-        sizes = [*map(lengths, records)]
-        is_record = (np.minimum(*sizes) >= 0) & (sum(sizes) <= PACK_BYTES_MAX)
-        if deleted is not None:
-            is_record &= ~np.asarray(deleted.fill_null(fill_value=False)) | (sizes[0] == 0)
         if self.sidecar is not None:
             is_record &= np.asarray(batch.column(self.sidecar).is_null())
-        if delay is not None:
-            is_record &= np.asarray(delay.cast("f8", safe=False).fill_null(0)) == 0
         if not isinstance(self.topic, str):
             topics = batch.column(self.topic).cast(BYTES)
             is_record &= (lengths(topics) > 0) & (lengths(topics) <= MAX_PATH_BYTES)
@@ -182,16 +176,9 @@ class Columns:
 
         topics = repeat(self.topic) if isinstance(self.topic, str) else column(self.topic)
         sidecars = repeat(None) if self.sidecar is None else column(self.sidecar)
-        payloads = self._payloads(rows).to_pylist()
+        deleted = None if self.envelope.deleted is None else rows.column(self.envelope.deleted)
+        payloads = payloads_of(rows.column(self.payload), deleted).to_pylist()
         return zip(topics, payloads, sidecars, self.envelope.cells(rows), strict=False)
-
-    def _payloads(self, rows: pa.RecordBatch) -> pa.Array:
-        """Return the payloads of a batch; a deletion needs none."""
-        payloads = rows.column(self.payload).cast(BYTES)
-        if self.envelope.deleted is None or not payloads.null_count:
-            return payloads
-        is_deletion = rows.column(self.envelope.deleted).fill_null(fill_value=False)
-        return pc.if_else(is_deletion, payloads.fill_null(b""), payloads)
 
 
 def _envelope(cells: EnvelopeCells | None, payload: bytes) -> tuple[MessageEnvelope | None, int]:

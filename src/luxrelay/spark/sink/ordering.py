@@ -12,10 +12,9 @@ from typing import Final
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 from numpy.typing import NDArray
 
-from luxrelay.spark.sink.records import lengths
+from luxrelay.client.arrow.records import lengths, sorting_order
 
 MEMORY_BYTES_MAX: Final = 64 * 1024 * 1024
 """The rows of a larger task go to a file."""
@@ -29,10 +28,7 @@ def sorted_by(rows: Iterable[pa.RecordBatch], column: int) -> Iterator[pa.Record
     """Yield the rows by ascending value; equal ones keep their order, and a null its place."""
     if not (batches := _collect(each for each in rows if len(each))):
         return
-    values = pa.chunked_array([each.column(column) for each in batches])
-    has_value = np.asarray(values.is_valid())
-    order = np.arange(len(values))
-    order[has_value] = np.asarray(pc.sort_indices(values))[: has_value.sum()]  # nulls come last
+    order = sorting_order(pa.chunked_array([each.column(column) for each in batches]))
     starts = np.cumsum([0, *map(len, batches)])
     # Sorting may bring the largest rows together, so the new batches are cut by their bytes.
     ends = np.cumsum(np.concatenate([*map(_row_bytes, batches)])[order])

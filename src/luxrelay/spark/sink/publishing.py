@@ -13,10 +13,11 @@ from luxrelay.bus import Code, FeePayer, SigningKey, TFHECiphertext
 from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.bus.records.envelope import MessageEnvelope
 from luxrelay.client import Client, Connection, PublisherConfig
+from luxrelay.client.arrow.records import RecordColumns, runs_of
+from luxrelay.client.core.lanes.run import Run
 from luxrelay.client.core.relay_choice import may_retry
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError, PublishError
 from luxrelay.spark.sink.options import WHERE
-from luxrelay.spark.sink.records import RecordColumns, RecordRun, runs_of
 from luxrelay.spark.sink.unpublishable import REMEDY, Unpublishable
 
 CHUNK_ROWS: Final = 16_384
@@ -112,7 +113,7 @@ def publish(
 
 def _in_runs(
     rows: Iterable[MessageContent | RecordColumns],
-) -> Iterator[MessageContent | RecordRun]:
+) -> Iterator[MessageContent | Run]:
     for kind, parts in groupby(rows, type):
         if kind is RecordColumns:
             yield from runs_of(cast("list[RecordColumns]", list(parts)))
@@ -120,11 +121,11 @@ def _in_runs(
             yield from cast("Iterator[MessageContent]", parts)
 
 
-def _send(client: Client, topic: str, rows: deque[MessageContent | RecordRun]) -> None:
+def _send(client: Client, topic: str, rows: deque[MessageContent | Run]) -> None:
     """Queue rows; after an error, those that are left."""
     while rows:
-        if isinstance(row := rows[0], RecordRun):
-            client._send_records(topic, *row)  # noqa: SLF001  no user has cells
+        if isinstance(row := rows[0], Run):
+            client._send_run(topic, row)  # noqa: SLF001  no user has cells
         elif (envelope := row.envelope) is None:
             client.send(topic, row.payload, ciphertext=row.ciphertext)
         else:
@@ -144,7 +145,7 @@ def _send(client: Client, topic: str, rows: deque[MessageContent | RecordRun]) -
 def _past_refusals(
     call: Callable[[], None],
     invalid: Unpublishable,
-    waiting: Sequence[MessageContent | RecordRun] = (),
+    waiting: Sequence[MessageContent | Run] = (),
 ) -> None:
     """Call again after each refusal that is the row's own, where such rows are skipped."""
     while True:
@@ -157,8 +158,9 @@ def _past_refusals(
                 error.hint = f"{error.hint}; {REMEDY}".lstrip("; ")
                 raise
             refused = len(error.payloads)
-            if error.withdrawn:  # what was at hand is among them, and is sent again
-                refused -= len(waiting[0].payloads) if isinstance(waiting[0], RecordRun) else 1
+            # A single row that was at hand is among them, and is sent again.
+            if error.withdrawn and not isinstance(waiting[0], Run):
+                refused -= 1
             invalid.take(error.topics[0], _FINAL[error.verdict_code], "", refused)
 
 

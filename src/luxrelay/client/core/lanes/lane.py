@@ -18,8 +18,8 @@ from luxrelay.bus import Code, MsgHeader, NamespaceId, TFHECiphertext
 from luxrelay.bus.constants import HASH_BYTES, MAX_BLOB_BYTES
 from luxrelay.bus.crypto.kzg_blob import attach_proofs
 from luxrelay.bus.model.pacing import MIN_BYTES_PER_S
-from luxrelay.bus.records.fields import Row
-from luxrelay.bus.records.pack import PACK_BYTES_MAX, new_pack
+from luxrelay.bus.records.fields import Row, plain_blob
+from luxrelay.bus.records.pack import PACK_BYTES_MAX
 from luxrelay.bus.sidecar import TFHESidecar
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client.core.activity import (
@@ -281,11 +281,24 @@ class PublishLane(Activity):
             self._wake_from_thread = self._runtime.from_any_thread(self._collect)
             self._collect()
 
-    async def send_records(self, payloads: list[bytes], cells: list[bytes] | None) -> None:
-        """Queue records as `send` would one by one; it keeps the lists."""
-        if self._unreported is not None:
-            await self._raise_earlier(new_pack((payloads, cells)))
-        await self._queue_records(Run(payloads, cells), None)
+    async def send_run(self, run: Run, wait_s: float | None = None, *, packs: bool = True) -> None:
+        """Queue records as `send` would one by one; after an error the run has those that are not.
+
+        Without ``packs``, each becomes a plain message at once.
+        """
+        backlog = self._backlog
+        while run:
+            if self._unreported is not None:
+                await self.raise_failed()
+            if not packs:
+                await self._queue(plain_blob(run.first_row, run.delay_ms), None, wait_s)
+                run.drop(1)
+                continue
+            await self._wait_for_room(run.sizes[0] + backlog.row_bytes, wait_s)
+            count_max, bytes_max = self._share.grant(is_packing=backlog.packing.is_on)
+            self._add_records(run.take(run.fitting(count_max, bytes_max, backlog.row_bytes)))
+            self._wake()
+            self._count()
 
     async def _raise_earlier(self, blob: bytes) -> None:
         """Raise for the messages that have failed, and give a blob back with them."""
@@ -344,9 +357,12 @@ class PublishLane(Activity):
     def _is_flushed(self) -> bool:
         return len(self._backlog) <= sum(not each.outcome for each in self._unwanted)
 
-    def _add_all(self, payloads: list[Sendable]) -> None:
+    def _add_all(self, payloads: Sequence[Sendable | Run]) -> None:
         for kind, items in groupby(payloads, type):
-            if kind is tuple:
+            if kind is Run:
+                for run in items:
+                    self._add_records(cast("Run", run))
+            elif kind is tuple:
                 self._add_records(Run.of_rows(cast("list[Row]", list(items))))
             elif kind is DelayedRow:
                 delayed = cast("Iterator[DelayedRow]", items)

@@ -91,7 +91,9 @@ class Packing:
             return True
         return not run.delay_ms and old_cell(run.cells[0] if run.cells else b"") is not None
 
-    def blobs(self, run: Run, overhead: int, *, packed: bool) -> Iterator[tuple[bytes, int]]:
+    def blobs(
+        self, run: Run, overhead: int, *, packed: bool, keeps_last: bool = False
+    ) -> Iterator[tuple[bytes, int]]:
         """Yield messages with their counts, lazily; a pack has room for ``overhead`` more bytes."""
         if self._obstacle and len(run) > 1 and self.is_wanted and not (packed and self._holds(run)):
             self._hindered(self._obstacle)
@@ -104,4 +106,6 @@ class Packing:
             compress=self._compress,
             delay_ms=run.delay_ms,
             lone_is_plain=self.is_unasked,
+            sizes=run.sizes,
+            keeps_last=keeps_last,
         )

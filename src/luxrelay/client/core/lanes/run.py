@@ -1,11 +1,11 @@
 """`Run`: consecutive records of a lane that are in no message yet."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from operator import itemgetter
 from typing import Final
 
-from luxrelay.bus.records.body import Columns
+from luxrelay.bus.records.body import Columns, record_sizes
 from luxrelay.bus.records.fields import Row
 from luxrelay.bus.records.pack import pack_head
 
@@ -42,6 +42,11 @@ class Run:
     cells: list[bytes] | None = None
     """None while no record has one."""
     delay_ms: int = 0
+    sizes: list[int] = field(default_factory=list)
+    """The `record_sizes`. They are measured once, since that has to fetch each record's memory."""
+
+    def __post_init__(self) -> None:
+        self.sizes = self.sizes or list(record_sizes((self.payloads, self.cells)))
 
     @classmethod
     def of_rows(cls, rows: Sequence[Row], delay_ms: int = 0) -> Run:
@@ -63,7 +68,19 @@ class Run:
     @property
     def content_bytes(self) -> int:
         """The size of its payloads and cells."""
-        return sum(map(len, self.payloads)) + sum(map(len, self.cells or ()))
+        return sum(self.sizes)
+
+    @property
+    def first_row(self) -> Row:
+        """Its first record."""
+        return self.payloads[0], self.cells[0] if self.cells else b""
+
+    def fitting(self, count_max: int, bytes_max: int, overhead_bytes: int) -> int:
+        """Return how many of its first records are within both limits; one at least."""
+        count = max(1, min(count_max, len(self)))
+        while count > 1 and sum(self.sizes[:count]) + overhead_bytes * count > bytes_max:
+            count //= 2
+        return count
 
     def columns(self, first: int, end: int) -> Columns:
         """Return some of its records."""
@@ -75,11 +92,17 @@ class Run:
             self.cells = self.cells or [b""] * len(self)
             self.cells += later.cells or [b""] * len(later)
         self.payloads += later.payloads
+        self.sizes += later.sizes
 
     def take(self, count: int) -> Run:
         """Remove the first records, and return them."""
-        taken = Run(self.payloads[:count], self.cells and self.cells[:count], self.delay_ms)
-        del self.payloads[:count]
+        cells = self.cells and self.cells[:count]
+        taken = Run(self.payloads[:count], cells, self.delay_ms, self.sizes[:count])
+        self.drop(count)
+        return taken
+
+    def drop(self, count: int) -> None:
+        """Remove the first records."""
+        del self.payloads[:count], self.sizes[:count]
         if self.cells:
             del self.cells[:count]
-        return taken

@@ -169,10 +169,9 @@ class SigningQueue:
                 # No part of a message that was signed may stay a run, which is not recorded.
                 room = (end - first - len(made), bytes_max) if whole.run else (len(run), math.inf)
                 packed = self.packing.is_on if whole.run else not whole.must_unpack
-                blobs = self._blobs(run, *room, packed=packed)
                 may_grow = keeps_rest and not left and whole.run is not None and self.packing.is_on
-                if may_grow and self.signed and sum(count for _, count in blobs) == len(run):
-                    blobs.pop()
+                keeps_last = may_grow and bool(self.signed)
+                blobs = self._blobs(run, *room, packed=packed, keeps_last=keeps_last)
                 parts = self._parts(whole, run, blobs)
             made += parts
             bytes_max -= sum(each.size_bytes for each in parts)
@@ -189,11 +188,12 @@ class SigningQueue:
         return message.is_pack and not self.packing.is_offered(message.payload)
 
     def _blobs(
-        self, run: Run, count_max: int, bytes_max: float, *, packed: bool
+        self, run: Run, count_max: int, bytes_max: float, *, packed: bool, keeps_last: bool
     ) -> list[tuple[bytes, int]]:
         """Return the first messages of a run; the last may go beyond ``bytes_max``."""
         blobs = []
-        for blob, count in self.packing.blobs(run, self.signer._pack_overhead, packed=packed):  # noqa: SLF001
+        overhead = self.signer._pack_overhead  # noqa: SLF001
+        for blob, count in self.packing.blobs(run, overhead, packed=packed, keeps_last=keeps_last):
             blobs.append((blob, count))
             bytes_max -= len(blob)
             if len(blobs) >= count_max or bytes_max <= 0:
@@ -215,7 +215,8 @@ class SigningQueue:
             number += count if number else 0
             taken += count
         if taken < len(run):
-            whole.size_bytes -= self.size_of(run.take(taken))
+            whole.size_bytes -= sum(run.sizes[:taken]) + self.row_bytes * taken
+            run.drop(taken)
             whole.number = number
             whole.count = len(run)
             parts.append(whole)

@@ -107,7 +107,7 @@ class PublishLaneTable:
             return False
         if size > RECORD_BYTES_MAX or lane.failure is not None:
             return False
-        return lane.buffer.put((payload, cell), size)
+        return lane.buffer.put_record(payload, cell, size)
 
     @property
     def stats(self) -> PublisherStats:

@@ -1,9 +1,10 @@
 """Makes the payloads and cells of records from Arrow's columns, with no code for each row. No I/O.
 
-Nothing here explains why a row cannot be a record: such a row goes through `Columns.messages`.
+Nothing here explains why a row cannot be a record: the caller looks at such a row alone.
 """
 
 from collections.abc import Iterator, Sequence
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -20,21 +21,17 @@ from luxrelay.bus.records.envelope import (
 )
 from luxrelay.bus.records.fields import DELETION_KIND, RECORD_KIND
 from luxrelay.bus.records.pack import RECORDS_MAX
+from luxrelay.client.core.lanes.run import Run
 
 BYTES: Final = pa.large_binary()
 """The type of all values; Spark's strings need not be UTF-8."""
+ENTRIES: Final = pa.large_list(pa.struct([("key", BYTES), ("value", BYTES)]))
+"""The type of attributes."""
 RUN_BYTES: Final = 1024 * 1024
 """The client's queue has room for several runs, so it packs one while it sends another."""
 _CELL_BYTES_MAX: Final = ENVELOPE_BYTES_MAX // 2
 _ATTRIBUTES_MAX: Final = ATTRIBUTES_MAX - 2
 """Within both of these a cell fits an envelope, where a key and a deletion are attributes too."""
-
-
-class RecordRun(NamedTuple):
-    """Consecutive records of one topic, as the client queues them."""
-
-    payloads: list[bytes]
-    cells: list[bytes] | None
 
 
 class RecordColumns(NamedTuple):
@@ -57,14 +54,61 @@ class RecordColumns(NamedTuple):
         return RecordColumns(*(pa.concat_arrays([values]) for values in self))
 
 
-def runs_of(parts: Sequence[RecordColumns]) -> Iterator[RecordRun]:
+def usual_records(  # noqa: PLR0917  the columns of a record
+    payloads: pa.Array,
+    attributes: pa.Array | None,
+    ids: pa.Array | None,
+    delays: pa.Array | None,
+    keys: pa.Array | None,
+    deleted: pa.Array | None,
+    *,
+    bytes_max: int,
+) -> tuple[RecordColumns, NDArray[np.bool_]]:
+    """Return the records of some rows, and which of them are valid, small and without a delay."""
+    cells = encoded_cells(len(payloads), attributes, ids, keys, deleted)
+    records = RecordColumns(payloads_of(payloads, deleted), cells)
+    payload_bytes = lengths(records.payloads)
+    cell_bytes = lengths(cells)
+    is_usual = (payload_bytes >= 0) & (cell_bytes >= 0) & (payload_bytes + cell_bytes <= bytes_max)
+    if deleted is not None:
+        is_usual &= ~np.asarray(deleted.fill_null(fill_value=False)) | (payload_bytes == 0)
+    if delays is not None:
+        is_usual &= np.asarray(delays.cast("f8", safe=False).fill_null(0)) == 0
+    return records, is_usual
+
+
+def payloads_of(values: pa.Array, deleted: pa.Array | None) -> pa.Array:
+    """Return a column of payloads as `BYTES`; a deletion needs none."""
+    payloads = values.cast(BYTES)
+    if deleted is None or not payloads.null_count:
+        return payloads
+    return pc.if_else(deleted.fill_null(fill_value=False), payloads.fill_null(b""), payloads)
+
+
+def runs_of(parts: Sequence[RecordColumns], delay_ms: int = 0) -> Iterator[Run]:
     """Yield the records of some parts, about `RUN_BYTES` at a time."""
-    records = RecordColumns(*map(pa.concat_arrays, zip(*parts, strict=True)))
-    total = len(records.payloads)
-    count = min(RECORDS_MAX, max(1, RUN_BYTES * total // records.size_bytes))
-    for first in range(0, total, count):
-        payloads, cells = records.between(first, first + count)
-        yield RecordRun(payloads.to_pylist(), cells.to_pylist() if lengths(cells).any() else None)
+    records = parts[0]
+    if len(parts) > 1:
+        records = RecordColumns(*map(pa.concat_arrays, zip(*parts, strict=True)))
+    cell_bytes = lengths(records.cells)
+    sizes = lengths(records.payloads) + cell_bytes
+    ends = np.cumsum(sizes)
+    cuts = np.flatnonzero(np.diff(ends // RUN_BYTES)) + 1
+    for start, end in pairwise([0, *cuts.tolist(), len(ends)]):
+        for first in range(start, end, RECORDS_MAX):
+            last = min(end, first + RECORDS_MAX)
+            payloads, cells = records.between(first, last)
+            listed = cells.to_pylist() if cell_bytes[first:last].any() else None
+            yield Run(payloads.to_pylist(), listed, delay_ms, sizes[first:last].tolist())
+
+
+def sorting_order(values: pa.ChunkedArray) -> NDArray[np.int64]:
+    """Return the rows by ascending value; equal ones keep their order, and a null its place."""
+    has_value = np.asarray(values.is_valid())
+    order = np.arange(len(values))
+    if has_value.any():
+        order[has_value] = np.asarray(pc.sort_indices(values))[: has_value.sum()]  # nulls come last
+    return order
 
 
 def lengths(values: pa.Array) -> NDArray[np.int64]:
@@ -90,7 +134,7 @@ def encoded_cells(
 ) -> pa.Array:
     """Return `encode_fields` of each row, or null where it may raise; a null value is none."""
     nothing = _bytes(b"")
-    if maps is None and ids is None and keys is None:
+    if maps is None and ids is None and keys is None and deleted is None:
         return pa.repeat(nothing, rows)
     ids = pa.nulls(rows, BYTES) if ids is None else ids.cast(BYTES)
     keys = pa.nulls(rows, BYTES) if keys is None else keys.cast(BYTES)
@@ -120,7 +164,7 @@ def encoded_cells(
 
 def _joined(maps: pa.Array) -> tuple[pa.Array, NDArray[np.int64]]:
     """Return each map as a cell ends, or null for a wrong name; and the number of its entries."""
-    entries = maps.cast(pa.large_list(pa.struct([("key", BYTES), ("value", BYTES)])))
+    entries = maps.cast(ENTRIES)
     pairs = entries.flatten()
     counts = np.asarray(pc.list_value_length(entries).fill_null(0), np.int64)
     rows = np.repeat(np.arange(len(maps)), counts)

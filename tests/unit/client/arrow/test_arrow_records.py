@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 
 from luxrelay.bus.records.fields import encode_fields
 from luxrelay.bus.records.pack import RECORDS_MAX
+from luxrelay.client.arrow.records import BYTES, RUN_BYTES, RecordColumns, encoded_cells, runs_of
 from luxrelay.errors import BusArgumentError
-from luxrelay.spark.sink.records import BYTES, RUN_BYTES, RecordColumns, encoded_cells, runs_of
 
 MAP = pa.map_(pa.string(), pa.string())
 TYPES = MAP, pa.string(), pa.string(), pa.bool_()
