@@ -6,9 +6,12 @@ from contextlib import closing
 
 import numpy as np
 import pytest
-from group_files import new_file, reopened, save
+from group_files import new_file, reopened, save, state_of
 
-from luxrelay.node.core.groups.values import FinishedIds
+from luxrelay.base.proto.relay_node_pb2 import GroupExchange
+from luxrelay.node.core.groups.peers import exchange
+from luxrelay.node.core.groups.peers.exchange import Frame, GroupOffer, LaneOffer
+from luxrelay.node.core.groups.values import FinishedIds, FinishedMessage
 from luxrelay.node.core.groups.waiting import id_index, id_table
 from luxrelay.node.core.groups.waiting.id_index import IdIndex
 from luxrelay.node.core.groups.waiting.id_room import ROOM_BYTES_MIN, IdRoom
@@ -129,6 +132,19 @@ def test_sqlite_does_no_work_for_each_id(tmp_path):
     assert len(steps) < 3 * 6000  # about a hundred for each row
     assert known(file, run) == 0
     file.database.close()
+
+
+@pytest.mark.parametrize("count", [1, 16, 17, 2500])
+def test_the_ids_of_a_pack_count_as_the_entries_that_they_take_in_a_frame(count):
+    keys, lane = [number.to_bytes(16) for number in range(count)], b"a" * 20
+    parts = FinishedMessage.of_records((lane, 1), FinishedIds(ONE, 5, keys))
+    offer = GroupOffer(state_of().record, [LaneOffer(lane, (), records=parts)])
+    data = exchange.encode(Frame([offer]))
+
+    entries = GroupExchange.FromString(data).groups[0].lanes[0].record_ids
+    (whole,) = exchange.decode(data).groups[0].lanes[0].records
+    assert sum(each.entries for each in parts) == len(entries)
+    assert (whole.content_id, whole.records) == (ONE, (b"".join(keys), 5))
 
 
 def test_a_group_may_take_what_the_others_leave_and_an_equal_share_of_the_rest():
