@@ -57,6 +57,11 @@ from luxrelay.node.core.resolved.book import ResolvedBook
 assert ResolvedBook.lose
 ResolvedBook.lose = lambda self, source, spans, now_ms: None
 """
+PRELUDES["awaited"] = """
+from luxrelay.node.core.groups.leases.awaited import AwaitedMembers
+assert AwaitedMembers.are_missing
+AwaitedMembers.are_missing = lambda self, *_: False
+"""
 PRELUDES["fitness"] = """
 from luxrelay.node.core.fitness.rules import RULES
 assert RULES
@@ -91,7 +96,8 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         type=names,
         default=[],
         help="defences to take out: record, displaced, fitness, id, delay, count, witness, proof, "
-        "attempts, handover, hold, losses; or the deletions of `closing`, or plots of `deletions`",
+        "attempts, handover, hold, losses, awaited; or the deletions of `closing`, or plots of "
+        "`deletions`",
     )
     add("--must-break", type=names, help="a word of each promise that a seed must break to pass")
     add("--turnover", type=int, default=100, help="times lanes_max that pass through `life`")

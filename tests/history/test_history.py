@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from . import alarms, fates, progress, readings
+from . import alarms, fates, key_laws, progress, readings
 from .applications import repeated_jobs
 from .clients import ROOT
 from .events import Event
@@ -294,6 +294,39 @@ def test_an_ordered_group_is_judged_by_the_order_of_receipts(ran, skipped, broke
     history = [Event(float(at), "ordered-1", 1, *line) for at, line in enumerate(lines)]
 
     assert bool(list(overtaken(history, ()))) == broken
+
+
+def _runs(*steps):
+    """Return a history of words such as ``a+1`` (worker a starts job 1) and ``a-1`` (it ends)."""
+    history = [Event(0, "feeder", 1, "sent", {"key": "k", "number": n}) for n in (1, 2)]
+    for at, step in enumerate(steps, 1):
+        if step.startswith("reset"):
+            history.append(Event(at, "faults", 0, step))
+            continue
+        who, sign, number, *marks = step
+        fields = {"key": "other" if number == "9" else "k", "number": int(number)}
+        kind = {"+": "started", "-": "finished", "!": "failed"}[sign]
+        history.append(Event(at, who, 1, kind, fields | {"attempt": 1 + len(marks)}))
+    return history
+
+
+@pytest.mark.parametrize(
+    ("steps", "broken"),
+    [
+        ("a+1 a-1 b+2 b-2", ""),
+        ("a+1 a!1 b+1* b-1 b+2 b-2", ""),
+        ("a+1 b+1* b-1 b+2 b-2", ""),
+        ("a+1 b+1* b-1 a+9 b+2 b-2", "overlaps"),
+        ("a+1 b+1 b-1 b+2 b-2", "unmarked_repeats"),
+        ("a+1 a-1 resetting reset b+1 b-1 b+2 b-2", ""),
+        ("a+1 a!1 a+2 a-2", "overtakers"),
+        ("a+1 a-1 a+2 a-2 b+1* b-1", "stale_ends"),
+    ],
+)
+def test_the_runs_of_a_key_are_judged(steps, broken):
+    laws = "overlaps", "unmarked_repeats", "overtakers", "stale_ends"
+    history = _runs(*steps.split())
+    assert " ".join(x for x in laws if list(getattr(key_laws, x)(history))) == broken
 
 
 def _fates():

@@ -251,7 +251,8 @@ class _Running:
         every_s, now = self.member.ack_wait_s / 4, time.monotonic()
         with self._ending:
             for job, began, abandon in list(self._attempts.values()):
-                if now - began >= self._rules.timeout_s and self._attempts.pop(id(job), None):
+                is_late = now - began >= self._rules.timeout_s
+                if is_late and self._attempts.pop(id(job), None) is not None:
                     self._rules.time_out(job)
                     abandon()
         due = [job for job, began, _ in list(self._attempts.values()) if now - began >= every_s]

@@ -39,7 +39,7 @@ class JobQueue:
                 return job
             self._aside[lease, earlier] = job
             # That job may have succeeded in another thread just now, and have found nothing here.
-            if earlier in lease.succeeded and self._aside.pop((lease, earlier), None):
+            if earlier in lease.succeeded and self._aside.pop((lease, earlier), None) is job:
                 return job
 
     def succeed(self, job: LeasedJob) -> None:
@@ -72,7 +72,7 @@ class JobQueue:
             (removed if leaves(job) else kept).append(job)
         self.ready.extend(kept)
         for earlier, job in self._aside.copy().items():
-            if leaves(job) and self._aside.pop(earlier, None):
+            if leaves(job) and self._aside.pop(earlier, None) is job:
                 removed.append(job)
         return removed
 

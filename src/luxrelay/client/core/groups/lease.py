@@ -10,7 +10,7 @@ succeeded.
 """
 
 import math
-from collections.abc import Hashable, Sequence
+from collections.abc import Sequence
 from itertools import repeat
 
 from luxrelay.bus import ContentId
@@ -68,14 +68,16 @@ class Lease:
         self.progress_at = -math.inf
         """When the progress of a whole pack was last reported."""
         self._order = delivery.order
-        self._keys: Sequence[Hashable] = ()
+        self._keys: Sequence[str | None] = ()
 
     def supply(self, source: MessageSource, until: float) -> None:
         """Give it its payload, with which its jobs may begin."""
         if not self.has_records:
             self.last_turn = len(source.indexes) - 1
         elif self._order is not None:
-            keys = _record_keys(source) if self._order == "key" else [True] * (self.indexes[-1] + 1)
+            keys = (
+                _record_keys(source) if self._order == "key" else ["all"] * (self.indexes[-1] + 1)
+            )
             self._keys = keys
             self.earlier = _chains(self.indexes, keys)
         self.until = until
@@ -101,9 +103,9 @@ def _record_keys(source: MessageSource) -> Sequence[str | None]:
     return [source.message(index).key for index in range(source.indexes[-1] + 1)]
 
 
-def _chains(indexes: Sequence[int], keys: Sequence[Hashable]) -> dict[int, int]:
+def _chains(indexes: Sequence[int], keys: Sequence[str | None]) -> dict[int, int]:
     earlier: dict[int, int] = {}
-    last: dict[Hashable, int] = {}
+    last: dict[str, int] = {}
     for index in indexes:
         if key := keys[index]:
             if key in last:

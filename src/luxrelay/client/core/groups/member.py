@@ -284,7 +284,7 @@ class GroupMember(Activity):
 
     def _requeue_unreceived(self) -> None:
         for job, (_, receiving) in self._held.copy().items():
-            if receiving.raised and self._held.pop(job, None):
+            if receiving.raised and self._held.pop(job, None) is not None:
                 self._queue.ready.appendleft(job)
 
     def _end_last_message(self, now: float) -> None:
