@@ -234,8 +234,11 @@ class AsyncSubscriber(ClientPart):
     async def _take_in_task(
         self, timeout_s: float | None, receiving: Receiving
     ) -> TopicMessage | None:
-        taken = await self._take(timeout_s, receiving)
-        self._turn = THIS_THREAD.token, time.monotonic() + _TURN_S
+        # A group's next job needs no turn of the loop, until other tasks are due for one.
+        in_turn = self._delivery is None and time.monotonic() < self._turn[1] and not self._closed
+        if not (in_turn and (taken := self._reader.take_here(receiving))):
+            taken = await self._take(timeout_s, receiving)
+            self._turn = THIS_THREAD.token, time.monotonic() + _TURN_S
         if self._explicit and taken is not None:
             self._last = weakref.ref(running_task()), taken
         return taken

@@ -8,7 +8,7 @@
  * Each job has its own timeout from its delivery, so jobs that wait for a busy application are given
  * back. A new connection names the jobs that the application still has, and the relay leaves them to it.
  *
- * A relay hands out each record of a pack as a job.
+ * A relay hands out each record of a pack as a job, and to a fast worker several of one key together (`JobQueue`).
  */
 
 import { hostname } from "node:os";
@@ -35,6 +35,7 @@ import { after, Condition, opening } from "../wait.js";
 import { Witnesses } from "../witnesses.js";
 import { EarlierRun } from "./earlier-run.js";
 import { type Failure, type Holder, Job } from "./job.js";
+import { JobQueue } from "./job-queue.js";
 import { type ClientStatus, CLOSED, Health, healthOf, readStatus } from "../status.js";
 import { PackDeliveries } from "./pack-deliveries.js";
 import { Placement } from "./placement.js";
@@ -133,10 +134,11 @@ export class Member implements AsyncIterable<Job> {
   #window: number;
   /** As the relay knows it. */
   #openWindow = 0;
+  /** The length of chains as the relay knows it; undefined if it makes none. */
+  #chained: number | undefined;
   /** The last `receive` found nothing. */
   #isPolling = false;
-  /** Delivered and not yet given to the application, each with the function that stops its timer. */
-  readonly #queue = new Map<Job, () => void>();
+  readonly #queue = new JobQueue();
   /** What the application has and has not settled, by content id. */
   readonly #held = new Map<string, Job>();
   /** Failures that wait for a connection, by content id. A nak is sent once, since it might count twice. */
@@ -207,9 +209,13 @@ export class Member implements AsyncIterable<Job> {
       if (hasRoom) this.#window = Math.max(this.#window, this.#held.size + 1);
       // Only now, so that a member which is stuck in a job is not given more.
       this.#setWindow(Math.min(this.#window, WIDE_WINDOW_MAX));
-      const [job] = this.#queue.keys();
-      if (job && hasRoom) {
-        this.#dequeue([job]);
+      const job = hasRoom ? this.#queue.next() : undefined;
+      if (job && this.#queue.waitedMs(job) > this.#ackWaitMs / 2) {
+        this.#pause(); // handlers that never wait have kept its timer out
+        continue;
+      }
+      if (job) {
+        this.#queue.remove([job]);
         this.#held.set(job.header.contentId, job);
         this.#isPolling = false;
         return job;
@@ -350,7 +356,7 @@ export class Member implements AsyncIterable<Job> {
     } finally {
       stream.close();
       [this.#stream, this.#openWindow] = [undefined, 0];
-      this.#dequeue();
+      this.#queue.remove();
     }
   }
 
@@ -365,6 +371,7 @@ export class Member implements AsyncIterable<Job> {
     this.#earlier?.save(joined);
     this.#ackWaitMs = integer(joined["ackWaitMs"]);
     this.#gaps = 0;
+    this.#chained = joined["leases"] === true ? 0 : undefined;
     for (const [name, value] of Object.entries(object(joined["previous"] ?? {}))) {
       const change = `from ${JSON.stringify(value)} to ${JSON.stringify(this.#request[name])}`;
       if (GROUP_OPTIONS.some((each) => each === name)) {
@@ -387,8 +394,9 @@ export class Member implements AsyncIterable<Job> {
   #revoked(ids: unknown): void {
     const named = ids === undefined ? undefined : new Set(array(ids).map((id) => hex(id, 32)));
     const isVoid = (job: Job): boolean => named?.has(job.header.contentId) ?? true;
-    this.#dequeue([...this.#queue.keys()].filter(isVoid));
-    for (const [id, job] of this.#held) if (isVoid(job)) this.#held.delete(id);
+    const held = [...this.#held.values()].filter(isVoid);
+    for (const job of held) this.#held.delete(job.header.contentId);
+    this.#giveBack(this.#queue.chainedAfter([...held, ...this.#queue.remove(this.#queue.jobs().filter(isVoid))]));
     this.#openWindow = 0;
   }
 
@@ -399,7 +407,7 @@ export class Member implements AsyncIterable<Job> {
     gateway: Gateway,
   ): Promise<void> {
     const { header, late } = record;
-    const indexes = packs.arrived(record);
+    const { indexes, order } = packs.arrived(record) ?? {};
     const all = indexes?.map((index) => recordId(header.contentId, index)) ?? [header.contentId];
     // The application still has the others from an earlier connection, and settles both deliveries.
     const ids = new Set(all.filter((id) => !this.#held.has(id)));
@@ -430,19 +438,26 @@ export class Member implements AsyncIterable<Job> {
       this.#release([...ids], source ? 0 : PAYLOAD_PAUSE_MS);
       return;
     }
+    const lastOfKey = new Map<string | undefined, Job>();
+    const repeats: Job[] = [];
     for (const content of indexes ? packs.records(header, source, indexes) : [onlyContent(header, source)]) {
       const id = indexes ? recordId(header.contentId, content.index ?? 0) : header.contentId;
-      if (ids.has(id)) this.#enqueue(new Job(header, content, late, this.topic, attempts.get(id) ?? 1, this.#holder));
+      const job = new Job(header, content, late, this.topic, attempts.get(id) ?? 1, this.#holder);
+      const key = order === "key" ? job.key : order ? "all" : undefined;
+      if (ids.has(id)) this.#enqueue(job, lastOfKey.get(key));
+      else repeats.push(job);
+      if (key) lastOfKey.set(key, job);
     }
+    this.#giveBack(this.#queue.chainedAfter(repeats)); // they would wait in vain
   }
 
-  #enqueue(job: Job): void {
+  #enqueue(job: Job, earlier: Job | undefined): void {
     // An application that polls must find at its next call what has come since the last.
-    const holdMs = Math.min(this.#isPolling ? Infinity : HOLD_MS, this.#ackWaitMs / 2);
+    const holdMs = Math.min(this.#isPolling && !earlier ? Infinity : HOLD_MS, this.#ackWaitMs / 2);
     const stopTimer = after(holdMs, () => {
       this.#pause();
     });
-    this.#queue.set(job, stopTimer);
+    this.#queue.add(job, earlier, stopTimer);
     this.#changed.notify();
   }
 
@@ -462,23 +477,18 @@ export class Member implements AsyncIterable<Job> {
     return undefined;
   }
 
-  #dequeue(jobs = [...this.#queue.keys()]): Job[] {
-    for (const job of jobs) {
-      this.#queue.get(job)?.();
-      this.#queue.delete(job);
-    }
-    return jobs;
-  }
-
   /** Gives back the jobs that wait, and takes no more until the application asks. */
   #pause(): void {
     this.#window = 1;
     this.#prefetch?.reset();
     this.#setWindow(0);
-    this.#release(
-      this.#dequeue().map((job) => job.header.contentId),
-      0,
-    );
+    this.#giveBack(this.#queue.jobs());
+    this.#changed.notify(); // a call may wait, if they were behind a slow job of their key
+  }
+
+  #giveBack(jobs: Job[]): void {
+    const ids = this.#queue.remove(jobs).map((job) => job.header.contentId);
+    this.#release(ids, 0);
   }
 
   #holds(job: Job): boolean {
@@ -491,7 +501,12 @@ export class Member implements AsyncIterable<Job> {
     // After its timeout it has failed already, and a failure would hit the next delivery.
     if (this.#holds(job)) {
       this.#held.delete(contentId);
-      if (failure) this.#unsent.set(contentId, failure);
+      if (failure) {
+        this.#unsent.set(contentId, failure);
+        this.#giveBack(this.#queue.chainedAfter([job]));
+      } else {
+        this.#queue.succeed(job);
+      }
       this.#sendFailures();
       this.#changed.notify();
     }
@@ -512,9 +527,10 @@ export class Member implements AsyncIterable<Job> {
   }
 
   #setWindow(window: number): void {
-    if (!this.#stream || window === this.#openWindow) return;
-    this.#openWindow = window;
-    this.#send({ window });
+    const chained = this.#chained === undefined ? undefined : (this.#prefetch?.chained ?? 0);
+    if (!this.#stream || (window === this.#openWindow && chained === this.#chained)) return;
+    [this.#openWindow, this.#chained] = [window, chained];
+    this.#send({ window, chained });
   }
 
   /** In one report, whose order the relay keeps: it puts each report's jobs before all that wait. */

@@ -18,8 +18,15 @@ const ANNOUNCED_MAX = 512;
 
 type Source = Uint8Array | Excerpt;
 
+/** The records of a pack that one delivery brings as jobs. */
+export interface Lease {
+  readonly indexes: number[];
+  /** With `"key"`, those of a record key run one after the other; with any other value, all do. */
+  readonly order: unknown;
+}
+
 export class PackDeliveries {
-  readonly #announced: { packId: string; indexes: number[] }[] = [];
+  readonly #announced: (Lease & { packId: string })[] = [];
   /** An excerpt counts as its pack, as it does at the relay. */
   readonly #kept = new Map<string, { source: Source; bytes: number }>();
   #keptBytes = 0;
@@ -30,17 +37,18 @@ export class PackDeliveries {
   /** Takes a `records` frame. */
   announce(frame: JsonObject): void {
     const indexes = array(frame["indexes"]).map((each) => integer(each));
-    if (this.#announced.push({ packId: hex(frame["contentId"], 32), indexes }) > ANNOUNCED_MAX) {
+    const lease = { packId: hex(frame["contentId"], 32), indexes, order: frame["order"] };
+    if (this.#announced.push(lease) > ANNOUNCED_MAX) {
       throw new RangeError("records are announced and not sent");
     }
   }
 
-  /** Returns the indexes of the records that a message brings as jobs; undefined if it is one job. */
-  arrived({ header, payload }: MessageRecord): number[] | undefined {
+  /** Returns the records that a message brings as jobs; undefined if it is one job. */
+  arrived({ header, payload }: MessageRecord): Lease | undefined {
     const at = this.#announced.findIndex(({ packId }) => packId === header.contentId);
     if (at < 0) return undefined;
     if (payload) this.#keep(header, payload);
-    return this.#announced.splice(at, 1)[0]?.indexes;
+    return this.#announced.splice(at, 1)[0];
   }
 
   /** Returns the rows of a pack that has come before. */

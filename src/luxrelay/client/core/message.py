@@ -315,6 +315,13 @@ class MessageSource:
             self._columns = decode_columns(self._cells)
         return self._columns
 
+    def record_keys(self) -> Sequence[str | None]:
+        """Return the record keys of a pack by index; a record without one has None or ""."""
+        if not self._cells:
+            return [None] * len(self._payloads)
+        self._columns = self._columns or decode_columns(self._cells)
+        return self._columns.keys if self._columns else [decode_fields(x).key for x in self._cells]
+
     def messages(self) -> list[TopicMessage]:
         """Return all its messages."""
         return [*map(self.message, self.indexes)]

@@ -76,7 +76,7 @@ class Lease:
             self.last_turn = len(source.indexes) - 1
         elif self._order is not None:
             keys = (
-                _record_keys(source) if self._order == "key" else ["all"] * (self.indexes[-1] + 1)
+                source.record_keys() if self._order == "key" else ["all"] * (self.indexes[-1] + 1)
             )
             self._keys = keys
             self.earlier = _chains(self.indexes, keys)
@@ -97,10 +97,6 @@ class Lease:
             return []
         keys = self._keys
         return [(self, each) for each in self.earlier if each > index and keys[each] == key]
-
-
-def _record_keys(source: MessageSource) -> Sequence[str | None]:
-    return [source.message(index).key for index in range(source.indexes[-1] + 1)]
 
 
 def _chains(indexes: Sequence[int], keys: Sequence[str | None]) -> dict[int, int]:
