@@ -320,7 +320,7 @@ class MessageSource:
         if not self._cells:
             return [None] * len(self._payloads)
         self._columns = self._columns or decode_columns(self._cells)
-        return self._columns.keys if self._columns else [decode_fields(x).key for x in self._cells]
+        return self._columns[1] if self._columns else [decode_fields(x).key for x in self._cells]
 
     def messages(self) -> list[TopicMessage]:
         """Return all its messages."""
