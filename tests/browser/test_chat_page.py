@@ -252,7 +252,7 @@ def test_a_missing_token_is_explained_and_a_corrected_one_taken(
 ) -> None:
     open_chat(browser, f"http://localhost:{reader.port}/#relay={reader.gateway}")
     # `luxrelay dev` lets its own machine read.
-    browser.until(f"{LINES}.some(line => line[1].includes('only read; add #token='))", 60)
+    browser.until("document.querySelector('input').placeholder.includes('add #token=')", 60)
     write(browser, "without a token")
     browser.until("document.querySelector('input').value === 'without a token'", 60)
 

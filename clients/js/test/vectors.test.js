@@ -211,7 +211,7 @@ test("the views of a table are merged as the vectors say", () => {
 });
 
 test("a relay that replays an erased value is outvoted, and the key is disputed", () => {
-  const [{ given }] = casesOf("tables").filter(({ expect }) => expect.erased.length);
+  const [{ given }] = casesOf("tables").filter(({ name }) => name === "all have erased");
   const { keyHash, order } = given.steps.find((step) => step.do === "erased");
   const { key } = given.steps.find((step) => step.do === "record");
   const merge = new TableMerge(given.topicId.slice(2));
