@@ -1,5 +1,6 @@
 /** Pages of a topic's newest messages. A cursor is valid at every relay, so each request may go to another. */
 
+import { envelopeBytes } from "./blob/envelope.js";
 import { contentsOf, recordCount } from "./blob/read.js";
 import type { Connection } from "./connection.js";
 import { ArgumentError, isRelayError, logWarning, RefusedError, RemoteError } from "./errors.js";
@@ -23,7 +24,7 @@ const BEFORE = /^([0-9a-f]{136})([0-9a-f]{4})?$/;
 const EMPTY_PAGES_MAX = 8;
 /** Verifying more at once would freeze a page. */
 const AT_ONCE = 100;
-/** With `senders`, a call ends once it has passed over so many records of other keys. */
+/** With `senders` or `key`, a call ends once it has passed over so many other records. */
 const PASSED_MAX = 10_000;
 const HAS_HOLES = "no relay has some messages between two of one sender";
 const UNCONFIRMED = "one relay has no messages here, and no other has answered";
@@ -40,6 +41,8 @@ export interface HistoryOptions {
   signal?: AbortSignal;
   /** Only the messages of these addresses or public key fields. */
   senders?: readonly string[];
+  /** Only the records with this record key. */
+  key?: string;
 }
 
 export interface HistoryPage {
@@ -71,13 +74,15 @@ export async function readHistory(
   options: HistoryOptions,
   owners?: Owners,
 ): Promise<HistoryPage> {
-  const { limit = 50, before = "g" } = options;
+  const { limit = 50, before = "g", key } = options;
+  if (key !== undefined) envelopeBytes({ key });
   requireCount("limit", limit);
   let cursor = options.before === undefined ? undefined : relayCursor(before);
   const messagesOf = ({ header, payload }: MessageRecord): Message[] =>
     contentsOf(payload ?? [])
       .map((content) => new Message(header, content, false, topic))
-      .filter((message) => !message.packed || message.cursor < before);
+      .filter((message) => !message.packed || message.cursor < before)
+      .filter((message) => key === undefined || message.key === key);
   const stop = new AbortController();
   const relays = new Failover(relay, topic, stop.signal, "history");
   const senders = new Senders(options.senders, owners && new OwnerCheck(relay, relays, owners));
@@ -128,8 +133,12 @@ export async function readHistory(
       impairment ||= impaired || (isConfirmed ? "" : UNCONFIRMED);
       const accepted = await wanted(records);
       page.unshift(...accepted);
-      for (const record of accepted) total += record.payload ? messagesOf(record).length : 1;
-      for (const record of records) if (!accepted.includes(record)) passed += recordCount(record.payload ?? []) || 1;
+      for (const record of records) {
+        const isAccepted = accepted.includes(record);
+        const taken = !isAccepted ? 0 : record.payload ? messagesOf(record).length : 1;
+        total += taken;
+        if (!isAccepted || key !== undefined) passed += (recordCount(record.payload ?? []) || 1) - taken;
+      }
       if (!records.length) empty++;
       if (!(cursor = next)) break;
     }

@@ -306,3 +306,22 @@ test("a pack whose records are not announced is no job", async (t) => {
   await untilEvent({ receive: (ms) => member.receive(ms), eventsOf: () => events }, "rejected");
   assert.match(events[0].error.message, /is a pack, and came without its records/);
 });
+
+test("pages of one record key have each of its records once", async (t) => {
+  const client = new Client(direct(a), { pack: true });
+  t.after(() => client.close());
+  for (const round of ["a", "b"]) {
+    for (let number = 0; number < 9; number++) await client.send(topicOf(t), round + number, { key: `k${number % 3}` });
+    await client.flush();
+  }
+  const pages = [];
+  let before;
+  do {
+    const page = await client.history(topicOf(t), { key: "k1", limit: 2, before });
+    pages.unshift(page.messages.map((message) => message.text));
+    before = page.cursor;
+  } while (before);
+  assert.deepEqual(pages.flat(), ["a1", "a4", "a7", "b1", "b4", "b7"]);
+  assert.deepEqual(pages.at(-1), ["b4", "b7"]);
+  await assert.rejects(client.history(topicOf(t), { key: "" }), /1 to 1024 bytes/);
+});

@@ -11,6 +11,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 from luxrelay.base.parsing.text import json_text
+from luxrelay.base.times import time_text
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.constants import MAX_U64
 from luxrelay.bus.model.events import Displaced, Live, Refused, Waiting
@@ -29,6 +30,7 @@ from luxrelay.cli.options.client_options import (
     unnamed_topic,
 )
 from luxrelay.cli.options.dates import moment_ms
+from luxrelay.cli.options.envelope import key_json
 from luxrelay.cli.options.gateway import add_withholding
 from luxrelay.cli.options.owners import add_owner, chosen_owners
 from luxrelay.cli.place_file import convert_place_file
@@ -40,7 +42,7 @@ from luxrelay.client.core.activity import LOG
 from luxrelay.client.core.event_log import EventLog
 from luxrelay.client.core.subscriptions.start import Last, Start
 from luxrelay.client.core.subscriptions.subscription import ClientSubscription
-from luxrelay.client.core.topics import UnnamedTopic, namespace_of
+from luxrelay.client.core.topics import UnnamedTopic, namespace_of, require_record_key
 from luxrelay.client.subscriber import Subscriber, TopicMessage
 from luxrelay.client.values import Event
 from luxrelay.errors import UsageError
@@ -101,6 +103,12 @@ def register(commands: SubParsers) -> None:
         metavar="ADDRESS",
         help="print only the messages that this key has signed; repeat it (default: any key)",
     )
+    parser.add_argument(
+        "--record-key",
+        metavar="KEY",
+        help="print only the records with this record key, the oldest first, each after its time "
+        "and sender; a deletion has only those two",
+    )
     add_owner(parser, "print only messages", several=True)
     parser.add_argument(
         "--max-rate",
@@ -130,7 +138,7 @@ def _add_output(parser: argparse.ArgumentParser) -> None:
     forms.add_argument(
         "--attributes",
         action="store_true",
-        help="put each message's id and attributes before it, as JSON and a tab",
+        help="put each message's id, attributes and record key before it, as JSON and a tab",
     )
 
 
@@ -169,7 +177,22 @@ def _moment(text: str) -> datetime:
 def _start(arguments: argparse.Namespace) -> Start:
     if arguments.last:
         return Last(arguments.last)
-    return arguments.since or ("latest" if arguments.latest else "earliest")
+    if arguments.since or arguments.latest:
+        return arguments.since or "latest"
+    # A start at a time merges the senders' stored messages by time, which "earliest" does not.
+    return "earliest" if arguments.record_key is None else datetime.fromtimestamp(0, UTC)
+
+
+def _check_record_key(arguments: argparse.Namespace) -> None:
+    if arguments.record_key is None:
+        return
+    require_record_key(arguments.record_key, "--record-key")
+    if arguments.group is not None:
+        what = "the jobs of other record keys would be acknowledged without being printed"
+        raise UsageError(what, where="--record-key", hint="leave out --group")
+    if arguments.last:
+        what = "--last counts the messages of all record keys"
+        raise UsageError(what, where="--record-key", hint="give --since, or pipe into tail")
 
 
 def _chosen_topics(arguments: argparse.Namespace) -> list[str]:
@@ -185,6 +208,7 @@ def _chosen_topics(arguments: argparse.Namespace) -> list[str]:
 
 def _run(arguments: argparse.Namespace) -> int:
     topics = _chosen_topics(arguments)
+    _check_record_key(arguments)
     as_validator = bool(arguments.ordered) and arguments.group is None
     if as_validator:
         arguments.ordered = None  # it is no group's setting then
@@ -251,11 +275,13 @@ def _print_messages(
     due = -math.inf
     # Asking for the next message saves this one as handled, so it has to be written by then.
     may_buffer = not (arguments.position or arguments.group or arguments.max_rate)
+    key = arguments.record_key
+    may_buffer &= key is None  # the last record of a pack, which flushes, may have another key
     is_over = False
     while count != arguments.count and not is_over:
         message = subscriber.receive(READER_CHECK_S)
         is_over = until is not None and until.is_reached(_subscription(subscriber), message)
-        if message is None:
+        if message is None or (key is not None and message.key != key):
             if reader_gone():
                 raise BrokenPipeError
             continue
@@ -289,11 +315,16 @@ def _line(message: TopicMessage, arguments: argparse.Namespace) -> str:
     several = arguments.pattern or len(arguments.topic or ()) > 1
     topic = f"{payload_line(message.topic.encode())}\t" if several else ""
     label = f"{json_text(_envelope(message))}\t" if arguments.attributes else ""
-    return topic + label + payload_line(message.payload)
+    if arguments.record_key is None:
+        return topic + label + payload_line(message.payload)
+    origin = f"{time_text(message.header.timestamp, '%FT%T.%fZ')}\t{message.sender}"
+    value = "" if message.deleted else f"\t{payload_line(message.payload)}"
+    return topic + label + origin + value
 
 
 def _envelope(message: TopicMessage) -> dict[str, Any]:
-    return {"id": message.id, "attributes": message.attributes}
+    keyed = key_json(message.key, deleted=message.deleted)
+    return {"id": message.id, "attributes": message.attributes} | keyed
 
 
 def _event_json(event: Event) -> dict[str, Any]:

@@ -337,6 +337,7 @@ class AsyncClient(OpensOnUse):
         before: str | None = None,
         *,
         senders: Iterable[bytes | str] | None = None,
+        key: str | None = None,
     ) -> HistoryPage:
         """Return the newest stored messages of all senders, verified, the oldest first.
 
@@ -350,6 +351,7 @@ class AsyncClient(OpensOnUse):
             before: Only older messages: the ``cursor`` of a page or of a message.
             senders: Only the messages of these addresses. A call looks at 10,000 messages at
                 most, so a page may be short and still have a cursor.
+            key: Only the records with this record key; such a page may be short too.
 
         Raises:
             ClientRefusedError: no relay carries the topic, or takes the token.
@@ -357,7 +359,8 @@ class AsyncClient(OpensOnUse):
             ClientRemoteError: a message fails verification, or the page is out of order.
         """
         self._require_open()
-        return await read_history(self._core, topic, limit, before, addresses(senders, "senders"))
+        listed = addresses(senders, "senders")
+        return await read_history(self._core, topic, limit, before, listed, key=key)
 
     def table(self, topic: str, *, senders: Iterable[bytes | str] | None = None) -> AsyncTable:
         """Return the newest record of each key, kept current; open it with ``async with``.
@@ -937,9 +940,11 @@ class Client(BlockingForm[AsyncClient]):
         before: str | None = None,
         *,
         senders: Iterable[bytes | str] | None = None,
+        key: str | None = None,
     ) -> HistoryPage:
         """Return the newest messages of all senders; see `AsyncClient.history`."""
-        return self._call(partial(self._inner.history, senders=senders), topic, limit, before)
+        read = partial(self._inner.history, senders=senders, key=key)
+        return self._call(read, topic, limit, before)
 
     def table(self, topic: str, *, senders: Iterable[bytes | str] | None = None) -> Table:
         """Return the newest record of each key, once that is current; see `AsyncClient.table`."""

@@ -595,9 +595,9 @@ def test_how_to_request_and_reply(terminal: Terminal, eventually: Callable[..., 
 
 @pytest.mark.long
 def test_how_to_read_history(terminal: Terminal, eventually: Callable[..., Any]) -> None:
-    """Both commands and both programs, on a room of 60 lines."""
+    """The commands and both programs, on a room of 60 lines."""
     page, lines = "docs/how-to/read-history.md", [f"line{n}" for n in range(60)]
-    (last, since), (follow, back) = typed(page), blocks(page, "python")
+    (last, since, keyed), (follow, back) = typed(page), blocks(page, "python")
     (terminal.folder / "follow.py").write_text(follow)
     (terminal.folder / "back.py").write_text(f"from luxrelay import Client\n{back}")
     terminal.begin("luxrelay dev --port 0")
@@ -606,6 +606,8 @@ def test_how_to_read_history(terminal: Terminal, eventually: Callable[..., Any])
 
     assert terminal.type(f"{last} --count 50").split() == lines[10:]
     assert terminal.type(f"{since} --count 60").split() == lines
+    terminal.type("luxrelay pub /shop/1/orders --record-key order-17 paid")
+    assert terminal.type(keyed).split()[2:] == ["paid"]
     terminal.python("-u", "follow.py", output="followed")
     eventually(lambda: (terminal.folder / "followed").read_text().split() == lines[10:])
     assert terminal.python("back.py", output="older").wait(120) == 0

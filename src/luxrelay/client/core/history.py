@@ -34,7 +34,7 @@ from luxrelay.client.core.relay_choice import (
     RelayChoice,
 )
 from luxrelay.client.core.subscriptions.fetcher import with_payload
-from luxrelay.client.core.topics import Topics, name_or_id
+from luxrelay.client.core.topics import Topics, name_or_id, require_record_key
 from luxrelay.client.values import Message, Page
 from luxrelay.errors import ClientArgumentError, ClientRefusedError, ClientRemoteError
 
@@ -43,7 +43,7 @@ _EMPTY_PAGES_MAX: Final = 8
 """Most empty pages in one call; a relay returns them while it skips expired messages."""
 _UNCONFIRMED: Final = "one relay has no messages here, and no other has answered"
 _FILTERED_PAGE: Final = 256
-"""The least that is asked for at once when only some senders count."""
+"""The least that is asked for at once when only some senders count, or one record key."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,11 +110,22 @@ class _Bound(NamedTuple):
         """Return how many records of a message lie below it."""
         return len(self.below(message.header, pack_indexes(message) or (0,)))
 
+    def count_of_key(self, message: Message, key: str) -> int:
+        """Return how many of those have a record key; a message without its payload may have it."""
+        if message.payload is None and not message.excerpt:
+            return 1
+        source = MessageSource(message.header, content_of(message), "", "")
+        indexes = self.below(message.header, source.indexes)
+        return sum(source.message(index).key == key for index in indexes)
+
 
 class _Records:
     """The newest records of some messages, up to a limit."""
 
-    def __init__(self, topic: str, bound_network: str, bound: _Bound, limit: int) -> None:
+    def __init__(
+        self, topic: str, bound_network: str, bound: _Bound, limit: int, key: str | None
+    ) -> None:
+        self._key = key
         self._topic, self._bound_network, self._bound = topic, bound_network, bound
         self.room = limit
         self.messages: list[TopicMessage] = []
@@ -141,6 +152,8 @@ class _Records:
         )
         by_index = {index: each for each in sources for index in each.indexes}
         indexes = self._bound.below(header, sorted(by_index))
+        if self._key is not None:
+            indexes = [x for x in indexes if by_index[x].message(x).key == self._key]
         if len(indexes) > self.room:
             indexes, self.is_cut = indexes[-self.room :], True
             self.cursor = cursor_of(header, indexes[0])
@@ -157,11 +170,15 @@ async def read_history(
     limit: int,
     before: str | None,
     senders: Iterable[bytes] = (),
+    *,
+    key: str | None = None,
 ) -> HistoryPage:
     """Return a page; arguments and errors are those of `AsyncClient.history`."""
     if type(limit) is not int or not 1 <= limit <= LAST_MAX:
         what = f"a whole number from 1 to {LAST_MAX:,} is expected"
         raise ClientArgumentError(what, where="limit")
+    if key is not None:
+        require_record_key(key)
     bound = _Bound.of(before)
     topic = name_or_id(topic)
     topics = Topics(topic)
@@ -169,11 +186,13 @@ async def read_history(
     await core.open([topic])
     wanted = PageFilter(core, topics, senders)
     found, before, incomplete, dropped = await _pages(
-        core, relays, topics, limit, bound, wanted=wanted
+        core, relays, topics, limit, bound, wanted=wanted, key=key
     )
     holes = PageHoles(core.runtime, relays, topics, found)
-    older, found = await wanted.of(await holes.filled(limit)), []
-    records = _Records(topic, core.bound_network, bound, limit)
+    # A hole among the messages of other record keys may hide a record of this one.
+    checked = limit if key is None else max(limit, len(found))
+    older, found = await wanted.of(await holes.filled(checked)), []
+    records = _Records(topic, core.bound_network, bound, limit, key)
     while older and records.room:
         found.append(message := older.pop())
         if message.excerpt:
@@ -218,13 +237,15 @@ async def _pages(
     bound: _Bound,
     *,
     wanted: PageFilter,
+    key: str | None,
 ) -> tuple[list[Message], str | None, str, list[Gap]]:
     """Return the messages, the oldest first, the next cursor, any doubt, and `Page.dropped`."""
     dropped: dict[Gap, None] = {}
     found: list[Message] = []
     empty, read, records, impaired, before = 0, 0, 0, "", bound.for_relay
     while records < limit and empty < _EMPTY_PAGES_MAX and read < LAST_MAX:
-        count = max(limit - records, _FILTERED_PAGE if wanted.is_selective else 0)
+        is_selective = wanted.is_selective or key is not None
+        count = max(limit - records, _FILTERED_PAGE if is_selective else 0)
         try:
             page = await _best_page(core, relays, partial(_page, relays, topics, count, before))
         except NotCarriedError:
@@ -234,7 +255,7 @@ async def _pages(
             if is_cut := records >= limit:
                 break
             found.append(message)
-            records += bound.count(message)
+            records += bound.count(message) if key is None else bound.count_of_key(message, key)
         empty, read = empty + (not page.messages), read + sum(map(bound.count, page.messages))
         impaired = impaired or page.impaired
         dropped |= dict.fromkeys(page.dropped)

@@ -9,10 +9,11 @@ from urllib.parse import quote
 
 from luxrelay.bus import NamespaceId, lane, topic_namespace
 from luxrelay.bus.constants import NAMESPACE_BYTES
+from luxrelay.bus.records.envelope import MessageEnvelope
 from luxrelay.client.core.ports import ReadRelay
 from luxrelay.client.core.unnamed_topic import UnnamedTopic as UnnamedTopic  # noqa: PLC0414
 from luxrelay.client.values import Message
-from luxrelay.errors import ClientArgumentError, ClientRemoteError
+from luxrelay.errors import BusArgumentError, ClientArgumentError, ClientRemoteError
 
 NAMES_CHARS_MAX: Final = 4096
 """Size of the header that names topics."""
@@ -36,6 +37,14 @@ def name_or_id(topic: object) -> str:
     if isinstance(topic, bytes) and len(topic) == NAMESPACE_BYTES:
         return UnnamedTopic(topic.hex())
     return checked_topic(topic)
+
+
+def require_record_key(key: str, where: str = "key") -> None:
+    """Raise `ClientArgumentError` unless a record can have this key."""
+    try:
+        MessageEnvelope(key=key, deleted=True).encode()
+    except BusArgumentError as error:
+        raise ClientArgumentError(error.what, where=where) from error
 
 
 def namespace_of(topic: object) -> NamespaceId:

@@ -3,7 +3,6 @@
 from collections.abc import Iterable
 from functools import partial
 
-from luxrelay.bus.records.envelope import MessageEnvelope
 from luxrelay.bus.tables.view import TableMerge
 from luxrelay.client.core.client import ClientCore
 from luxrelay.client.core.message import TopicMessage
@@ -11,17 +10,15 @@ from luxrelay.client.core.ports import ReadRelay
 from luxrelay.client.core.relay_choice import FAULTS, Round
 from luxrelay.client.core.tables.entries import EntryReader
 from luxrelay.client.core.tables.faults import doubt_of, doubtful_key, telling_fault, value_of
-from luxrelay.errors import BusArgumentError, ClientArgumentError, LuxRelayError
+from luxrelay.client.core.topics import require_record_key
+from luxrelay.errors import LuxRelayError
 
 
 async def look_up(
     core: ClientCore[ReadRelay], topic: str, key: str, senders: Iterable[bytes]
 ) -> TopicMessage | None:
     """Return what `AsyncClient.get` does."""
-    try:
-        MessageEnvelope(key=key, deleted=True).encode()
-    except BusArgumentError as error:
-        raise ClientArgumentError(error.what, where="key") from error
+    require_record_key(key)
     reader = EntryReader(core, topic, senders)
     await reader.open()
     merge = await core.first(partial(_ask_all, core, reader, key))
