@@ -14,12 +14,14 @@ from luxrelay import Client
 
 TOPIC = "/shop/1/orders"
 BATCH = "SELECT number, id::text, key, payload FROM outbox ORDER BY number LIMIT 1000"
+LOCK = "SELECT pg_try_advisory_lock('outbox'::regclass::oid::bigint)"
 
 with psycopg.connect(sys.argv[1], autocommit=True, client_encoding="utf8") as database:
     # One publisher at a time keeps each key in order, and the others wait here. The server ends
     # the session of one that is frozen or cut off, which frees the lock.
     database.execute("SET idle_session_timeout = '90s'")
-    database.execute("SELECT pg_advisory_lock('outbox'::regclass::oid::bigint)")
+    while database.execute(LOCK).fetchone() != (True,):
+        time.sleep(1)  # a statement that waited for the lock would keep VACUUM from freeing rows
     time.sleep(1)  # records are ordered by time, and the last publisher's clock may be a bit ahead
 
     with Client(key="outbox.pem") as client:

@@ -85,7 +85,10 @@ class Feed:
         waiting = "pg_locks WHERE NOT granted AND locktype = 'relation'"
         wait_for(lambda: self.count(waiting), "a stored batch")
         standby = self.start_publisher()
-        wait_for(lambda: self.count("pg_locks WHERE NOT granted") == 2, "a publisher that waits")
+        # Without a snapshot, which would hold back VACUUM in the whole database.
+        idle = "pg_stat_activity WHERE query ~ 'advisory_[l]ock' AND backend_xmin IS NULL"
+        wait_for(lambda: self.count(idle), "a publisher that stands by")
+        assert self.count(waiting) == 1
         publisher.kill()
         # The server would carry out the statement although its client is gone.
         self.database.execute(f"SELECT pg_terminate_backend(pid, 60000) FROM {waiting}")  # noqa: S608

@@ -146,19 +146,24 @@ def test_a_signal_ends_a_pause_without_an_attempt(
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("is_frozen", [False, True], ids=["cut off", "frozen"])
 def test_a_job_that_another_has_finished_is_not_posted_after_the_pause(
-    relay, receiver, posting, eventually
+    relay, receiver, posting, eventually, is_frozen
 ):
     answer_in_turn(receiver, (503, {"Retry-After": "20"}))
     relay.publish(b"taken away")
     with closing(Link(connect(relay.stand.address))) as link:
-        posting(gateway=link.url)
+        worker = posting("--ack-wait-s", "2", gateway=link.url)
         eventually(lambda: receiver.requests)
-        link.cut()
+        if is_frozen:
+            worker.send_signal(signal.SIGSTOP)
+        else:
+            link.cut()
         with relay.member() as other:
             one(other)
             other.ack()
         link.state = "open"
+        worker.send_signal(signal.SIGCONT)
         relay.publish(b"next")
         eventually(lambda: len(receiver.requests) > 1)
     assert receiver.requests[1].body == b"next"
@@ -178,6 +183,17 @@ def test_https_needs_a_trusted_certificate(certificate, monkeypatch):
             assert trusting.post(b"{}", signed(b"{}")).status == 204
             server.bytes_max = 10
             assert trusting.post(bytes(2**23), {}).status == 413
+
+
+def test_a_forward_proxy_gets_the_whole_url(receiver, monkeypatch):
+    for name in "http_proxy", "HTTP_PROXY":
+        monkeypatch.setenv(name, f"http://ann:secret@{urlsplit(receiver.url).netloc}")
+    with closing(Receiver("http://partner.invalid/é?a=b#part", WAIT_S)) as proxied:
+        proxied.post(b"{}", signed(b"{}"))
+    (posted,) = receiver.requests
+    assert posted.path == "http://partner.invalid/%C3%A9?a=b"
+    assert posted.headers["host"] == "partner.invalid"
+    assert posted.headers["proxy-authorization"] == "Basic YW5uOnNlY3JldA=="
 
 
 def signed(body):
