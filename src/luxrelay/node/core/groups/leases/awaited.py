@@ -47,6 +47,10 @@ class AwaitedMembers:
         """The members that are awaited."""
         return [*self._names, *[""] * self._unlisted[0]]
 
+    def are_own(self, now: float) -> bool:
+        """Return whether they come from this relay's file, and may still have leases."""
+        return not self._source and now < self._heard_at + FORGOTTEN_S
+
     @property
     def has_begun(self) -> bool:
         """Whether this relay has taken the group over, and waits."""

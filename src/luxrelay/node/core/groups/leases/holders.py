@@ -48,8 +48,10 @@ class LeaseHolders:
     def names(self) -> list[str]:
         """Return the members that a peer has to wait for if it takes over from this relay."""
         # A list that went back to its origin would keep itself alive.
-        takes_over = bool(self._state.dispatcher.members) or self._state.awaited.has_begun
-        return self._names(with_awaited=takes_over)
+        awaited = self._state.awaited
+        takes_over = bool(self._state.dispatcher.members) or awaited.has_begun
+        # After a restart, an empty list would tell the peers that its members' leases have ended.
+        return self._names(with_awaited=takes_over or awaited.are_own(trio.current_time()))
 
     def _names(self, *, with_awaited: bool = True) -> list[str]:
         holders = self._state.dispatcher.holders()

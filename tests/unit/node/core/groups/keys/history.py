@@ -80,6 +80,8 @@ class Sender:
 class History:
     sizes = 1, 1, 2, 5, 7
     retries_ms = 0, 300
+    slow_share = 0.02
+    absences_s = (0, 0), (0, 0), (0, 6)
 
     def __init__(self, seed, stores, folder):
         self.rng = rng = random.Random(seed)
@@ -196,7 +198,7 @@ class History:
             order = (header.timestamp + delay_ms).to_bytes(8) + record_order(header, index)[8:]
             fails = rng.choice(self.failures)
             job = Job(scoped, sender, next(self.ticks), order, fails, is_refused)
-            job.is_slow = is_slow or rng.random() < 0.02
+            job.is_slow = is_slow or rng.random() < self.slow_share
             job.is_apart = bool(age_ms or delay_ms)
             self.jobs[id_of_job(header.content_id, index if len(keys) > 1 else None)] = job
             self.of_key.setdefault(scoped, []).append(job)
@@ -342,6 +344,14 @@ class OutageHistory(History):
         self.failures = [0, 1]
 
 
+class LateWorkersHistory(History):
+    """Many jobs are slow, and a lost coordinator is running again before its workers return."""
+
+    sizes = 1, 2
+    slow_share = 0.1
+    absences_s = ((2, 6),)
+
+
 class Worker:
     """Keeps its jobs when its relay is lost, and then joins the next coordinator with them."""
 
@@ -360,7 +370,7 @@ class Worker:
         while True:
             await until(lambda: history.coordinator, 0.05)
             await self._serve(history.coordinator)
-            await trio.sleep(history.rng.choice([0, 0, 6]) * history.rng.random())
+            await trio.sleep(history.rng.uniform(*history.rng.choice(history.absences_s)))
 
     async def _serve(self, relay):
         history = self._history
