@@ -98,7 +98,7 @@ def _machine(parts: RelayParts, saved: SavedGroup, peers: Peers, now: float) -> 
         epoch_ms=epoch_ms,
         has_peers=lambda: peers.connected()[0] > 0,
     )
-    machine.returning.restore(saved.lanes, saved.running or {}, now)
+    machine.returning.restore(saved.lanes, saved.running or {}, saved.holders or (), now)
     machine.awaited.hear(b"", saved.holders or (), 0, now)
     machine.retries.merge(saved.retries)
     machine.told.add(saved.told or ())

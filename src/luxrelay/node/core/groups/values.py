@@ -279,12 +279,10 @@ class Forgotten(NamedTuple):
 
 
 class SavedJob(NamedTuple):
-    """Where an unfinished message was."""
+    """What has happened to a job that has failed or waits."""
 
     due_ms: int = 0
     """The end of its delay, Unix milliseconds."""
-    holder: str = ""
-    """The name of its member."""
     suspect: bool = False
     reason: str = ""
     """How the last attempt ended, if that made the job a dead letter."""
@@ -477,7 +475,7 @@ class JobFailure(NamedTuple):
             whole = cls(row.slot, pack.content_id, 0, unfinished=pack.unfinished)
             found.append(whole)
             for index, attempts in pack.attempts.items():
-                due_ms, _, *state = pack.states.get(index, SavedJob(suspect=True))
+                due_ms, *state = pack.states.get(index, SavedJob(suspect=True))
                 failure = *whole[:2], attempts, due_ms, *state, pack.unfinished, index
                 found.append(cls._make(failure))
         return found
@@ -508,9 +506,7 @@ def packs_in(failures: Iterable[JobFailure]) -> dict[ContentId, SavedPack]:
         heads[pack_id] = heads.get(pack_id, head).merged(head)
         if (index := each.record) is not None:
             attempts[pack_id][index] = each.attempts
-            states[pack_id][index] = SavedJob(
-                each.due_ms, "", each.suspect, each.reason, each.error
-            )
+            states[pack_id][index] = SavedJob(each.due_ms, each.suspect, each.reason, each.error)
     return {
         pack_id: head.merged(head._replace(attempts=attempts[pack_id], states=states[pack_id]))
         for pack_id, head in heads.items()

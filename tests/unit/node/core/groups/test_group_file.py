@@ -75,7 +75,7 @@ def file(tmp_path):
 def test_updates_add_up_to_the_whole_state(file):
     losses = [LostJobs(LANE, 5, 6, 7), LostJobs(LANE, 1, MAX_U64, 7, evicted=True)]
     park = Park(KEY, 1, CONTENT, 0, OTHER, b"p" * 68)
-    dead = {1: SavedJob(0, "", False, "reject", "\0 \ud800 é")}
+    dead = {1: SavedJob(0, False, "reject", "\0 \ud800 é")}
     first = {
         "lanes": {LANE: lane(1), OTHER: lane(MAX_U64, jobs=dead)},
         "reported": losses[:1],
@@ -199,7 +199,7 @@ def test_an_erasure_leaves_no_byte_of_a_text(tmp_path, seed):
         return ("Ann Smith " if seq % 2 else "Bob Jones ") * rng.choice([1, 20, 100, 900])
 
     def pack(seq):
-        return SavedPack(seq, CONTENT, 1, {0: 1}, {0: SavedJob(0, "", False, "nak", text(seq))})
+        return SavedPack(seq, CONTENT, 1, {0: 1}, {0: SavedJob(0, False, "nak", text(seq))})
 
     def cleared(row):
         return row._replace(error="", pack=None) if row.slot[1] % 2 else row

@@ -64,12 +64,14 @@ def held_by(member):
     return found
 
 
-def restart(world):
+def restart(world, *holders):
     def as_in_a_file(lane):
         packs = (pack_of(json.loads(json.dumps(pack_json(each)))) for each in lane.packs)
         return lane._replace(packs=tuple(packs))
 
-    world.restart({name: as_in_a_file(lane) for name, lane in world.group.saved().items()})
+    world.restart(
+        {name: as_in_a_file(lane) for name, lane in world.group.saved().items()}, *holders
+    )
 
 
 def erase(world, lane, seq, index):

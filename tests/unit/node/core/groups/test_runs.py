@@ -91,7 +91,7 @@ def test_after_a_restart_a_member_keeps_and_finishes_its_part_of_a_run(is_saved)
     world = World()
     ids = put_pack(world, A, 1, 100)
     join(world, 50, name="u")
-    restart(world) if is_saved else world.restart({})
+    restart(world, "u") if is_saved else world.restart({}, "u")
     world.group.join(member := MemberRecord("u"), ids[30:31], world.now)
     acknowledged = {pack_id(world): bits_of(range(30))}
     world.report(member, ack_records=acknowledged, window=1, records=True)

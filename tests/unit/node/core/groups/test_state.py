@@ -428,7 +428,7 @@ def test_holders_and_delays_survive_a_restart(returns: bool, tmp_path: Path) -> 
     world = World(ack_wait_ms=600_000)
     world.put(A, 1, 2, 3)
     world.report(world.join(3, name="w"), nak={ids(3)[0]: 100_000})
-    world.restart(through_file(tmp_path, world.group.saved()))
+    world.restart(through_file(tmp_path, world.group.saved()), "w")
     other = world.join(9)
     assert got(other) == []
     if returns:
@@ -437,7 +437,7 @@ def test_holders_and_delays_survive_a_restart(returns: bool, tmp_path: Path) -> 
     world.run(LEASE_S - 1)
     assert got(other) == []
     world.run(1)
-    assert attempts(other) == ([] if returns else [(1, 1), (2, 1)])
+    assert attempts(other) == ([] if returns else [(1, 2), (2, 2)])
     world.run(100 - LEASE_S)
     assert [(x.message.seq, x.attempt) for x in other.drain().deliveries] == [(3, 2)]
 

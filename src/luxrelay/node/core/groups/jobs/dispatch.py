@@ -30,12 +30,12 @@ message that kills workers takes no other with it. Most suspects are harmless, s
 works on several jobs at once gets one suspect beside its other jobs, and only a last attempt runs
 alone. At most half of the members are kept free for that.
 
-*Reservations.* A member with a name outlives its connection and a restart of the relay: it is then
-absent, and keeps its jobs for a few seconds, with their timers stopped. A new connection of that
-name takes them over, and says which it still works on. The others were finished or never arrived,
-so they stay reserved until its report, and then go back without an attempt. A member that does not
-return has failed its jobs, unless it was the relay that went away, or another relay has taken the
-group over. Each absent member has a job, so the limit on jobs bounds their number.
+*Reservations.* A member with a name outlives its connection: it is then absent, and keeps its jobs
+for a few seconds, with their timers stopped. A new connection of that name takes them over, and
+says which it still works on. The others were finished or never arrived, so they stay reserved until
+its report, and then go back without an attempt. A member that does not return has failed its jobs,
+unless another relay has taken the group over. Each absent member has a job, so the limit on jobs
+bounds their number. No lease is saved: after a restart, the members name their jobs.
 
 Does no I/O.
 """
@@ -102,7 +102,7 @@ class Dispatcher:
     Args:
         settings: The group's settings; the attribute may be replaced.
         counts: Where redeliveries are counted.
-        changed: Called with each job whose attempts, delay or named member have changed.
+        changed: Called with each job whose attempts or delay have changed.
 
     """
 
@@ -137,7 +137,6 @@ class Dispatcher:
         self.blocked: dict[GroupJob, Blocked] = {}
         self._untold: OrderedDict[Gap | Missed, Gap | Missed] = OrderedDict()
         """The latest gaps that no member has confirmed."""
-        self._restart_until: float | None = None
         self.bare: dict[ContentId, BareLease] = {}
         self.behind_leases: dict[GroupJob, None] = {}
         """The jobs that wait for the end of a bare lease."""
@@ -190,8 +189,6 @@ class Dispatcher:
                 return
         if self.bare and (lease := self.bare.get(job.content_id)) and not lease.is_void:
             self._fill(lease, job, now)
-            return
-        if job.reserved_for and self._restore(job, now):
             return
         if job.due > now or job.is_early or job.is_copy:
             self.delayed[job] = None
@@ -276,19 +273,6 @@ class Dispatcher:
         """How many wait for a member."""
         return len(self._suspects) + len(self._last_attempts)
 
-    def _restore(self, job: GroupJob, now: float) -> bool:
-        """Reserve a job for the member that had it before a restart, if that may still claim it."""
-        name, job.reserved_for, until = job.reserved_for, "", self._restart_until or now
-        member = self._named.get(name) or MemberRecord(name)
-        if until <= now or (member.reported and member in self.members):
-            return False
-        if not member.reserved:
-            member.reserved_until = until
-        self._named[name] = member
-        self._hold(member, job, now)
-        member.reserved.add(job.content_id)
-        return True
-
     def supply(self, job: GroupJob, message: StoredMessage) -> bool:
         """Give a job the payload that it waits for; `keep_payload` and `add` must then follow."""
         if job not in self.lacking:
@@ -300,7 +284,7 @@ class Dispatcher:
 
     def _take(self, job: GroupJob, now: float) -> None:
         """Take a job from wherever it is."""
-        job.due, job.reserved_for = 0.0, ""
+        job.due = 0.0
         if (member := job.holder) is not None:
             member.runs.pop(job, None)
             self._end_lease(job, now)
@@ -464,8 +448,6 @@ class Dispatcher:
         self, member: MemberRecord, holding: Iterable[tuple[ContentId, GroupJob | None]], now: float
     ) -> None:
         """Add a member, with what it still works on and the job of each, if that is known."""
-        if self._restart_until is None:
-            self._restart_until = now + lease_s(self.settings.ack_wait_ms, (), now)
         self.members[member] = None
         away_s = 0.0
         if (earlier := self._named.get(member.name)) is not None:
@@ -478,9 +460,11 @@ class Dispatcher:
                 member.reserved.discard(content_id)
             elif content_id in self.bare:  # another member has named it first
                 continue
-            elif known is None or (member.missed_reset and self._is_free(known)):
+            elif known is not None and (known.holder or known.reason):
+                continue
+            elif known is None or member.missed_reset:
                 self._add_bare(member, content_id, now)
-            elif self._is_free(known):
+            else:
                 self._take(known, now)
                 self._hold(member, known, now)
         self._resume_timers(member, away_s, now)
@@ -518,13 +502,6 @@ class Dispatcher:
             self._disconnect(earlier, now)
             earlier.replaced = True
             self.woken.add(earlier)
-
-    def _is_free(self, job: GroupJob) -> bool:
-        """Return whether any member may claim a job; a saved holder may be out of date."""
-        holder = job.holder
-        if holder is None:
-            return not job.reason
-        return holder.left_at is None and holder not in self.members
 
     def _resume_timers(self, member: MemberRecord, away_s: float, now: float) -> None:
         # A report of progress may be lost with its connection, so a timer starts again; but only
@@ -771,15 +748,13 @@ class Dispatcher:
     def _hold(self, member: MemberRecord, job: GroupJob, now: float) -> None:
         if not member.jobs:
             member.active_at = now
-        job.holder, job.given_at, job.due, job.reserved_for = member, now, 0.0, ""
+        job.holder, job.given_at, job.due = member, now, 0.0
         job.held_since, job.resumed = now, False
         job.is_early = job.is_copy = False  # a member may have got it at another relay
         member.jobs[job.content_id] = job
         if job.run:
             member.runs[job] = None
         self._drop_payload(job)
-        if member.name:
-            self._changed(job)
 
     # Timers.
 

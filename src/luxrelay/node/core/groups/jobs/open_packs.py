@@ -48,7 +48,7 @@ def _repeats_in(pack: PackOfJobs) -> int:
 
 
 def _with_state(pack: PackOfJobs, records: int) -> int:
-    """Return those of some records that have failed, were with a member or may have a copy."""
+    """Return those of some records that have failed, wait or may have a copy."""
     if not (pack.attempts or pack.states or pack.ids):
         return 0
     own = set(indexes_of(records))
@@ -363,7 +363,7 @@ class OpenPacks:
         else:
             if whole not in self.waiting:
                 self.waiting.add(whole)
-            # Their reservations and delays run from now, however many others go before them.
+            # Their delays run from now, however many others go before them.
             self._make(pack, pack.free & bits_of([*pack.attempts, *pack.states]), now)
 
     def _make(self, pack: PackOfJobs, records: int, now: float) -> None:
@@ -462,7 +462,6 @@ class OpenPacks:
             self._shorten_runs(pack, own, now)
             pack.unmade |= own
             self._lines.hold_again(pack.job, own)
-            self._changed(pack.job)
             self.allow(pack)
         return others
 

@@ -78,8 +78,6 @@ class GroupJob(Lease):
     """Its slot may have another content."""
     due: float = 0.0
     """The end of its delay; 0 without one."""
-    reserved_for: str = ""
-    """The name of the member that had it before a restart, until the dispatcher has it."""
     lacks_payload: bool = False
     """The store had only its header."""
     kept_bytes: int = 0
@@ -461,7 +459,7 @@ class MemberRecord:
     """Those of its jobs that this connection has not said it works on."""
     reserved_until: float = math.inf
     left_at: float | None = None
-    """When its connection ended; None while it has one, or if that was before a restart."""
+    """When its connection ended; None while it has one."""
     replaced: bool = False
     """A newer connection has its name, so this one is to be ended."""
     missed_reset: bool = False

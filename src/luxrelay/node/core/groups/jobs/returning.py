@@ -41,7 +41,7 @@ class ReturningMembers:
         """Unknown jobs that members run, each with its member's name and its timeout."""
         self._acknowledged: dict[ContentId, float] = {}
         self._absent: set[str] = set()
-        """The members that had jobs before the restart, until a search has covered their ids."""
+        """The members that may have had jobs before the restart, until a search has covered their ids."""
         self._reported: set[str] = set()
         self._restart_until = self._failover_until = 0.0
         self.has_news = False
@@ -58,15 +58,18 @@ class ReturningMembers:
         return bool(self._reservations or self._acknowledged)
 
     def restore(
-        self, lanes: Mapping[NamespaceId, SavedLane], slots: Mapping[ContentId, Slot], now: float
+        self,
+        lanes: Mapping[NamespaceId, SavedLane],
+        slots: Mapping[ContentId, Slot],
+        holders: Iterable[str],
+        now: float,
     ) -> None:
         """Take the state of an earlier run, and wait for the members that had jobs."""
         self._saved = slots
         self._restart_until = now + RETURN_WAIT_S
         for name, lane in lanes.items():
             self._contested.update((name, seq) for seq, ids in lane.only.items() if len(ids) > 1)
-            for states in (lane.jobs, *(pack.states for pack in lane.packs)):
-                self._absent.update(each.holder for each in states.values() if each.holder)
+        self._absent.update(filter(None, holders))
         self.learn(slots)
         for name, seq in slots.values():
             if name in lanes and any(x.first <= seq <= x.last for x in lanes[name].unreported):

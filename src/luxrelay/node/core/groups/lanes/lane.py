@@ -37,7 +37,7 @@ class GroupLaneState:
     attempts: Mapping[int, int] = field(default_factory=lambda: _NONE)
     """The attempts of sequences that have failed and have not been read again yet."""
     saved_jobs: Mapping[int, SavedJob] = field(default_factory=lambda: _NONE)
-    """Where they were, and those that were delayed or with a member."""
+    """What else is known of them, and of those that were delayed."""
     packs: Mapping[ContentId, SavedPack] = field(default_factory=lambda: _NONE)
     """What is left of the packs in such sequences."""
     only: dict[int, set[ContentId]] = field(default_factory=dict)
@@ -118,7 +118,7 @@ class GroupLaneState:
             if row.attempts:
                 attempts[seq] = row.attempts
             if row.attempts or row.due_ms:
-                jobs[seq] = SavedJob(row.due_ms, "", row.suspect, row.reason, row.error)
+                jobs[seq] = SavedJob(row.due_ms, row.suspect, row.reason, row.error)
         self.merge_packs(row.pack for row in rows if row.pack)
         for row in rows:
             if not row.content_id:

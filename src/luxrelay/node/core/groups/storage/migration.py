@@ -79,10 +79,18 @@ def read_log(path: Path) -> tuple[SavedGroup, Sequence[int]]:
         rows: Rows = {"group": group}
         for line in (snapshot, *map(json.loads, log_records(lines, log_seed(first)))):
             rows |= _rows_of_line(line)
+        rows["holders"] = sorted(set(_holders_in(rows)))
         identity, number = map(int, rows["progress"].get("table", (0, 0)))
         return group_of(rows), (identity, number) if "table" in rows["progress"] else ()
     except (TypeError, LookupError, AttributeError, RecursionError) as error:
         raise ValueError(f"unexpected format: {error!r}") from error
+
+
+def _holders_in(rows: Rows) -> Iterator[str]:
+    """Yield the members that have jobs; a log names them with each job."""
+    for details in (row[1] for name, row in rows.items() if name.startswith("lane ")):
+        for states in (details, *(pack[3] for pack in details.get("packs", ()))):
+            yield from (holder for _, _, (_, holder, _) in states.get("jobs", ()) if holder)
 
 
 def _rows_of_line(line: dict[str, Any]) -> Rows:

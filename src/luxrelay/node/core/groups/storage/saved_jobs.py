@@ -6,7 +6,6 @@ from typing import Any, Final
 from luxrelay.base.parsing.wire import from_hex
 from luxrelay.bus import ContentId
 from luxrelay.bus.model.groups import WAIT_MS_MAX
-from luxrelay.bus.records.index_sets import indexes_of
 from luxrelay.node.core.groups.jobs.records import GroupJob, PackOfJobs
 from luxrelay.node.core.groups.values import SavedJob, SavedPack
 
@@ -19,22 +18,14 @@ _RUN_MAX: Final = 65_536
 def save_jobs(
     jobs: Iterable[GroupJob], attempts: dict[int, int], states: dict[int, SavedJob], epoch_ms: int
 ) -> None:
-    """Add the jobs that are not new to two tables; the monotonic clock was 0 at ``epoch_ms``."""
-    with_member: dict[str, SavedJob] = {}  # nearly every job is in one of these few states
+    """Add the jobs that have failed or wait to two tables; see `OpenJobs` for ``epoch_ms``."""
     for job in jobs:
         key = job.seq if job.record is None else job.record
-        holder = job.holder.name if job.holder else job.reserved_for
-        if job.run:
-            states |= dict.fromkeys(indexes_of(job.run) if holder else (), SavedJob(0, holder))
-            continue
         if job.attempts:
             attempts[key] = job.attempts
-        if holder and not job.suspect:
-            state = with_member.get(holder)
-            states[key] = state or with_member.setdefault(holder, SavedJob(0, holder, False))
-        elif (due_ms := job.retry_ms(epoch_ms)) or holder or job.attempts:
+        if (due_ms := job.retry_ms(epoch_ms)) or job.attempts:
             dead = (job.reason, job.error) if job.reason else ("", "")
-            states[key] = SavedJob(0 if holder else due_ms, holder, job.suspect, *dead)
+            states[key] = SavedJob(due_ms, job.suspect, *dead)
 
 
 def restore_job(
@@ -45,7 +36,7 @@ def restore_job(
     if state is None:
         job.suspect = attempts > 0
         return
-    due_ms, job.reserved_for, job.suspect, job.reason, job.error = state
+    due_ms, job.suspect, job.reason, job.error = state
     if due_ms:  # the wall clock may have been set back
         job.due = min((due_ms - epoch_ms) / 1000, now + WAIT_MS_MAX / 1000)
 
@@ -58,14 +49,14 @@ def saved_pack(job: GroupJob, pack: PackOfJobs, epoch_ms: int) -> SavedPack:
 
 
 def states_json(states: Mapping[int, SavedJob]) -> dict[str, list[list[Any]]]:
-    """Return states as JSON; equal neighbours, such as a member's jobs, are one run."""
+    """Return states as JSON; equal neighbours are one run."""
     runs: list[list[Any]] = []
     last, before = -1, None
     for key, job in states.items():
         if key == last + 1 and (job is before or job == before):
             runs[-1][1] = key
         else:
-            runs.append([key, key, job[:3]])
+            runs.append([key, key, job[:2]])
         last, before = key, job
     return {
         "jobs": runs,
@@ -77,8 +68,10 @@ def states_of(value: Mapping[str, Any]) -> dict[int, SavedJob]:
     """Parse `states_json`; a malformed value raises the built-in error that it causes."""
     dead = {int(key): (str(reason), str(error)) for key, reason, error in value.get("dead", ())}
     return {
-        key: SavedJob(int(due_ms), str(holder), bool(suspect), *dead.get(key, ("", "")))
-        for first, last, (due_ms, holder, suspect) in value.get("jobs", ())
+        key: SavedJob(int(due_ms), bool(suspect), *dead.get(key, ("", "")))
+        for first, last, (due_ms, *_, suspect) in value.get(
+            "jobs", ()
+        )  # 0.9.0 has a holder between
         for key in range(first, last + 1)[:_RUN_MAX]
     }
 

@@ -255,8 +255,7 @@ def _unread_rows(lane: GroupLaneState) -> list[WaitingRow]:
 
 def _is_plain(lane: GroupLaneState, seq: int) -> bool:
     """Return whether a row without a content can stand for an unread slot."""
-    is_reserved = seq in lane.saved_jobs and lane.saved_jobs[seq].holder
-    return inside(lane.progress.unread, seq) and seq not in lane.only and not is_reserved
+    return inside(lane.progress.unread, seq) and seq not in lane.only
 
 
 def _failed(rows: Iterable[WaitingRow]) -> int:

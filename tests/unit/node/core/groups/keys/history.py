@@ -80,6 +80,7 @@ class Sender:
 class History:
     sizes = 1, 1, 2, 5, 7
     retries_ms = 0, 300
+    end_s = END_S
     slow_share = 0.02
     absences_s = (0, 0), (0, 0), (0, 6)
 
@@ -155,7 +156,7 @@ class History:
             self.nursery.cancel_scope.cancel()
 
     async def wait_for_end(self, is_ended):
-        with trio.move_on_after(END_S):
+        with trio.move_on_after(self.end_s):
             await until(lambda: all(map(is_ended, self.jobs.values())), 0.2)
         left = [job for job in self.jobs.values() if not is_ended(job)]
         assert not left, f"law 5: {len(left)} jobs do not end, such as {left[0]}"
@@ -348,6 +349,7 @@ class LateWorkersHistory(History):
     """Many jobs are slow, and a lost coordinator is running again before its workers return."""
 
     sizes = 1, 2
+    end_s = 3 * END_S  # the slow jobs of one key add up
     slow_share = 0.1
     absences_s = ((2, 6),)
 
