@@ -1,7 +1,7 @@
 """What the member of a consumer group asks of a relay."""
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from typing import Final, Literal, NamedTuple
@@ -106,7 +106,17 @@ def id_of_job(content_id: ContentId, record: int | None) -> ContentId:
 
 def key_hash(key: str, sender: bytes = b"") -> bytes:
     """Return how a group knows a key; with a sender's address if it keeps senders apart."""
-    return blake2b(key.encode(), digest_size=KEY_HASH_BYTES, key=sender).digest()
+    return hashes_of([key], sender)[0]
+
+
+def hashes_of(texts: Iterable[str], sender: bytes = b"") -> list[bytes]:
+    """Return `key_hash` for each of some keys or names of ids."""
+    empty, found = blake2b(digest_size=KEY_HASH_BYTES, key=sender), []
+    for text in texts:
+        digest = empty.copy()  # cheaper than a new one
+        digest.update(text.encode())
+        found.append(digest.digest())
+    return found
 
 
 def member_name(process: str, unique: str) -> str:

@@ -13,7 +13,7 @@ from luxrelay.bus.records.excerpt import Excerpt, sign_pack
 from luxrelay.bus.records.index_sets import indexes_of
 from luxrelay.bus.records.pack import pack
 from luxrelay.bus.records.recent_packs import RecentPacks
-from luxrelay.client.core.groups.queued import KeptPacks
+from luxrelay.client.core.groups.kept_packs import KeptPacks
 from luxrelay.client.values import Message
 from luxrelay.node.core.groups.jobs.dispatch import MemberRecord
 from luxrelay.node.core.groups.jobs.open_packs import BEGUN_WAIT_S

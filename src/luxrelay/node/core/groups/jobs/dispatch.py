@@ -458,10 +458,8 @@ class Dispatcher:
         for content_id, known in holding:
             if content_id in member.jobs:
                 member.reserved.discard(content_id)
-            elif content_id in self.bare:  # another member has named it first
-                continue
-            elif known is not None and (known.holder or known.reason):
-                continue
+            elif content_id in self.bare or (known and (known.holder or known.reason)):
+                continue  # another member has it, or it is a dead letter
             elif known is None or member.missed_reset:
                 self._add_bare(member, content_id, now)
             else:

@@ -237,7 +237,7 @@ class OpenPacks:
         self._count_bytes(pack)
         if not self._splits:
             self._offer_again(pack, now)
-        self._end(pack, ~pack.stored, now)
+        self._give_up(pack, ~pack.stored, now)
 
     def keep_leases(self, pack: PackOfJobs, records: int) -> None:
         """Let the members that have some erased records keep their keys until they are done."""
@@ -507,14 +507,17 @@ class OpenPacks:
         if keys := self._ids.remove_records(pack, records):
             self._has_run(pack.job, FinishedIds(pack.job.content_id, pack.sent_ms, keys), now)
 
+    def _give_up(self, pack: PackOfJobs, records: int, now: float) -> None:
+        """End records that have not run here, so that their ids are not remembered for it."""
+        self._ids.remove_records(pack, records & pack.unfinished)
+        self._end(pack, records, now)
+
     def _end(self, pack: PackOfJobs, records: int, now: float) -> None:
         records &= pack.unfinished
         pack.unfinished ^= records
         pack.unmade &= pack.unfinished
         self._shorten_runs(pack, records, now)
         self._lines.end(pack.job, records)
-        if pack.ids or pack.unique_ids:
-            self._ids.remove_records(pack, records)
         if pack.jobs or pack.attempts or pack.states:
             for index in indexes_of(records):
                 self._forget(pack, index, now)
@@ -539,7 +542,7 @@ class OpenPacks:
         for index, attempts in theirs.attempts.items():
             is_news |= self._merge_failure(pack, index, attempts, theirs.states[index], now)
         if is_news:
-            self._end(pack, ~theirs.unfinished, now)
+            self._give_up(pack, ~theirs.unfinished, now)
         return is_news
 
     def _merge_failure(

@@ -41,7 +41,7 @@ class ReturningMembers:
         """Unknown jobs that members run, each with its member's name and its timeout."""
         self._acknowledged: dict[ContentId, float] = {}
         self._absent: set[str] = set()
-        """The members that may have had jobs before the restart, until a search has covered their ids."""
+        """The members from before the restart, until a search has covered their ids."""
         self._reported: set[str] = set()
         self._restart_until = self._failover_until = 0.0
         self.has_news = False

@@ -8,7 +8,7 @@ from typing import Final
 
 from luxrelay.bus import MsgHeader
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
-from luxrelay.bus.model.groups import key_hash
+from luxrelay.bus.model.groups import hashes_of
 from luxrelay.bus.records.envelope import MessageEnvelope, read_envelope
 from luxrelay.bus.records.order import message_order
 from luxrelay.bus.records.stored_records import may_be_pack
@@ -47,7 +47,8 @@ def keys_of(
         return MessageKeys(park.place + _RETRY + message_order(header), {0: park.key}, has_run=True)
     scope = header.sender_address if per_sender else b""
     labels = (labels_of(message) if labels is None else labels) or {0: ("", envelope.key or "")}
-    hashes = {text: key_hash(text, scope) for text in {key for _, key in labels.values()}}
+    texts = {key for _, key in labels.values()}
+    hashes = dict(zip(texts, hashes_of(texts, scope), strict=True))
     keys = {index: hashes[key] for index, (_, key) in labels.items() if key}
     return MessageKeys(_place(header, envelope.delay_ms), keys, envelope.retry) if keys else None
 

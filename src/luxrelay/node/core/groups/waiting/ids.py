@@ -17,18 +17,17 @@ gets that as soon as a copy appears; see `watch`.
 
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
-from hashlib import blake2b
-from itertools import count, repeat
+from itertools import count, repeat, starmap
 from typing import Final
 
 from luxrelay.bus import MsgHeader
+from luxrelay.bus.model.groups import hashes_of
 from luxrelay.bus.records.envelope import MARKER, read_envelope
 from luxrelay.bus.records.index_sets import indexes_of
 from luxrelay.bus.records.pack import delay_of
 from luxrelay.bus.records.repeats import repeat_name
 from luxrelay.node.core.groups.jobs.records import GroupJob, PackOfJobs, RecordId, sent_ms
 from luxrelay.node.core.groups.values import (
-    ID_KEY_BYTES,
     TIME_MS_MAX,
     FinishedIds,
     JobId,
@@ -78,12 +77,7 @@ def id_keys(
 ) -> list[bytes]:
     """Return `JobId.key` for some records of a message."""
     scope = header.sender_address if per_sender else b""
-    empty, keys = blake2b(digest_size=ID_KEY_BYTES, key=scope), []
-    for record_id, key in records:
-        digest = empty.copy()  # cheaper than a new one
-        digest.update(repeat_name(record_id, key).encode())
-        keys.append(digest.digest())
-    return keys
+    return hashes_of(starmap(repeat_name, records), scope)
 
 
 def since_ms(message: StoredMessage, now_ms: int) -> int:
