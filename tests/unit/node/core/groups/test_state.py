@@ -492,7 +492,7 @@ def test_what_was_finished_meanwhile_counts_and_what_never_came_has_no_attempt(
     if how == "drop":
         world.leave(member)
     elif how != "half-open":
-        world.restart(world.group.saved())
+        world.restart(world.group.saved(), "w")
     member = MemberRecord("w")
     if how == "restart, first back":
         world.group.join(member, ids(1), world.now)
@@ -507,7 +507,9 @@ def test_what_was_finished_meanwhile_counts_and_what_never_came_has_no_attempt(
         world.report(member, window=0)
     else:
         world.run(LEASE_S)
-    assert (attempts(other), list(member.jobs)) == ([(4, 1)], ids(1))
+    is_marked = "restart" in how and not sets_window  # it may have had more to acknowledge
+    assert (attempts(other), list(member.jobs)) == ([(4, 1 + is_marked)], ids(1))
+    assert not any(job.attempts for job in other.jobs.values())
 
 
 @pytest.mark.parametrize(("timeout_s", "wait_s"), [(10, 2.5), (1, 0.5), (600, LEASE_S)])
