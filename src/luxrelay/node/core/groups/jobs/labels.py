@@ -24,8 +24,9 @@ def labels_of(message: StoredMessage, *, only_with_ids: bool = False) -> Labels:
         return {}
     rows = rows_by_index(message.header, message.blob, message.excerpt)
     if rows and (columns := decode_columns([cell for _, cell in rows.values()])):
-        ids = [each[1:] for each in columns.firsts]
-        return dict(zip(rows, zip(ids, columns.keys, strict=True), strict=True))
+        kinds_and_ids, keys, _ = columns
+        ids = [each[1:] for each in kinds_and_ids]
+        return dict(zip(rows, zip(ids, keys, strict=True), strict=True))
     if only_with_ids:  # an id follows a cell's first byte, and attributes are slow to decode
         rows = {x: row if row[1][1:2].strip(b"\0") else (b"", b"") for x, row in rows.items()}
     return {index: id_and_key(cell) or _decoded(cell) for index, (_, cell) in rows.items()}
