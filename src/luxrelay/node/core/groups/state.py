@@ -227,6 +227,8 @@ class GroupMachine:
             if content_id not in member.jobs:
                 if self.jobs.is_new(content_id):
                     self.returning.acknowledge(content_id, now)
+                    if self.jobs.packs.find(content_id) is None:  # it may be forgotten unread
+                        self.dispatcher.note_run(content_id)
                 if self.dispatcher.settings.by_key and not self._is_in_turn(content_id, now):
                     continue
             self.jobs.finish(content_id, now)

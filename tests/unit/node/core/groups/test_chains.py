@@ -5,6 +5,8 @@ import pytest
 from luxrelay.bus.model.groups import LEASE_S, id_of_job
 from luxrelay.bus.records.index_sets import bits_of
 from luxrelay.bus.records.order import message_order
+from luxrelay.node.core.groups.jobs import open_jobs
+from luxrelay.node.core.groups.jobs.records import MemberRecord
 from luxrelay.node.core.groups.lanes import pace
 from luxrelay.node.core.groups.values import GroupPage, JobMetadata, MessageKeys
 
@@ -194,6 +196,16 @@ def test_a_running_message_that_is_erased_keeps_its_lane_over_a_reconnect():
     assert leases(other) == []
     world.report(member, nak={first: 0})
     assert test_state.got(other) == [2]
+
+
+def test_an_acknowledgement_that_is_forgotten_before_its_job_is_read_still_marks_it(monkeypatch):
+    monkeypatch.setattr(open_jobs, "FINISHED_MAX", 2)
+    world = World()
+    ids = put_pack(world, A, 1, 4)
+    world.restart({})
+    world.group.join(member := MemberRecord(), (), world.now)
+    world.report(member, ack=ids[:3])
+    assert attempts(join(world, 9)) == [(0, 2), (3, 1)]
 
 
 @pytest.mark.parametrize("is_fast", [False, True])

@@ -49,7 +49,7 @@ from typing import Any, Final, Protocol
 from luxrelay.bus import ContentId
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.model.events import Missed
-from luxrelay.bus.model.groups import LEASE_WINDOW_MAX, Blocked
+from luxrelay.bus.model.groups import LEASE_WINDOW_MAX, REPORTED_MAX, Blocked
 from luxrelay.bus.records.index_sets import indexes_of
 from luxrelay.bus.records.pack import INDEX_BYTES
 from luxrelay.node.core.groups.jobs.records import (
@@ -77,8 +77,9 @@ SMALL_BYTES_MAX: Final = 4096
 KEPT_BYTES_MAX: Final = 8 * 1024 * 1024
 """The size limit of the larger payloads that one group keeps in memory. Beyond it, members fetch
 them by their commitment."""
-_FAILED_UNREAD_MAX: Final = 4096
-_NAMED_UNREAD_MAX: Final = 8192
+UNREAD_MAX: Final = 4 * REPORTED_MAX
+"""The most jobs that members have named and the group does not have. After a failover they repeat
+their unconfirmed acknowledgements: a full default window, and a tenth of a second's work."""
 
 __all__ = ["Delivery", "Dispatcher", "MemberRecord", "Output"]
 
@@ -378,7 +379,7 @@ class Dispatcher:
     def note_unread(self, content_id: ContentId) -> None:
         """Learn that a member has named a job that the group does not have."""
         self._named_unread[content_id[INDEX_BYTES:]] = None
-        if len(self._named_unread) > _NAMED_UNREAD_MAX:
+        if len(self._named_unread) > UNREAD_MAX:
             self._named_unread.popitem(last=False)
 
     def was_named(self, pack: GroupJob) -> bool:
@@ -557,7 +558,7 @@ class Dispatcher:
 
     def _note_failed(self, content_id: ContentId, how: tuple[float | None, str] | None) -> None:
         self._failed_unread[content_id] = how
-        if len(self._failed_unread) > _FAILED_UNREAD_MAX:
+        if len(self._failed_unread) > UNREAD_MAX:
             self._failed_unread.popitem(last=False)
 
     def release(self, job: GroupJob, delay_s: float, now: float) -> None:

@@ -246,7 +246,7 @@ class OpenPacks:
         self._single_out(pack, records & message.begun)
         for index in indexes_of(records & message.begun):
             if (job := pack.jobs.get(index)) is not None and job.holder is not None:
-                self._dispatcher.make_bare(job, void=True, key=message.keys[index])
+                self._dispatcher.make_bare(job, void=True, key=message.key_at(index))
 
     def divide_dead(self, now: float) -> None:
         """Make a dead letter of each record of a pack that has failed whole, if each has a proof.
@@ -357,8 +357,7 @@ class OpenPacks:
             dispatcher.block(whole, "payload", f"{obstacle}, and no member takes single records")
         elif dispatcher.settings.ordered:
             if whole not in self._lines:
-                lane = whole.message.namespace_id
-                self._lines.add(whole, b"", dict.fromkeys(indexes_of(pack.unfinished), lane))
+                self._lines.add_lane(whole, pack.unfinished)
             self._make(pack, pack.free, now)
         else:
             if whole not in self.waiting:

@@ -8,10 +8,10 @@ from collections import OrderedDict
 from typing import Final
 
 from luxrelay.bus import ContentId
+from luxrelay.node.core.groups.jobs.dispatch import UNREAD_MAX
 
-ACKS_MAX: Final = 8192
 KEPT_S: Final = 60.0
-"""Beyond these, a job is repeated."""
+"""After this time, a job is repeated."""
 
 
 class EarlyAcks:
@@ -27,9 +27,9 @@ class EarlyAcks:
         return content_id in self._until
 
     def add(self, content_id: ContentId, now: float) -> None:
-        """Remember a job's acknowledgement; beyond `ACKS_MAX`, forget the oldest."""
+        """Remember a job's acknowledgement; beyond `UNREAD_MAX`, forget the oldest."""
         self._until.setdefault(content_id, now + KEPT_S)
-        if len(self._until) > ACKS_MAX:
+        if len(self._until) > UNREAD_MAX:
             self._until.popitem(last=False)
 
     def take(self, content_id: ContentId) -> bool:

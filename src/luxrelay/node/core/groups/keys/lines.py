@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Final
 
-from luxrelay.bus.records.index_sets import bits_of, indexes_of, lowest
+from luxrelay.bus.records.index_sets import indexes_of, lowest
 from luxrelay.node.core.groups.jobs.records import GroupJob
 
 PLACE: Final = attrgetter("place")
@@ -31,15 +31,21 @@ class KeyedMessage:
     place: bytes
     """The message with the lower place goes first."""
     keys: dict[int, bytes]
-    """The key of each record, by index."""
+    """The key of each record, by index; it may be empty if they all have the same."""
     chains: dict[bytes, int]
     held: int = 0
     begun: int = 0
     due: set[bytes] = field(default_factory=set)
     """The keys whose next record is in this message, and of which none has begun."""
 
+    def key_at(self, index: int) -> bytes:
+        """Return the key of a record that has one."""
+        return next(iter(self.chains)) if len(self.chains) == 1 else self.keys[index]
+
     def keys_in(self, records: int) -> set[bytes]:
         """Return the keys of some records, which must have one."""
+        if records and len(self.chains) == 1:
+            return set(self.chains)
         return set(map(self.keys.__getitem__, indexes_of(records)))
 
     def firsts_of(self, keys: Iterable[bytes]) -> int:
@@ -71,8 +77,15 @@ class KeyLines(dict[GroupJob, KeyedMessage]):
         chains = dict[bytes, int]()
         for index, key in keys.items():
             chains[key] = chains[key] | 1 << index if key in chains else 1 << index
-        message = self[job] = KeyedMessage(job, place, keys, chains)
-        self._set(message, held=bits_of(keys), begun=0)
+        return self._line_up(KeyedMessage(job, place, keys, chains))
+
+    def add_lane(self, job: GroupJob, records: int) -> None:
+        """Hold some records of the one message of its lane that may run."""
+        self._line_up(KeyedMessage(job, b"", {}, {job.message.namespace_id: records}))
+
+    def _line_up(self, message: KeyedMessage) -> set[bytes]:
+        self[message.job], chains = message, message.chains
+        self._set(message, held=sum(chains.values()), begun=0)
         wanted = chains.keys() & self.owners.keys()
         new = chains.keys() - wanted
         self.owners |= dict.fromkeys(new, message)
@@ -80,7 +93,7 @@ class KeyLines(dict[GroupJob, KeyedMessage]):
         self.changed[message] = None
         for key in wanted:
             insort(self._lines.setdefault(key, []), message, key=PLACE)
-            if place < (owner := self.owners[key]).place:
+            if message.place < (owner := self.owners[key]).place:
                 self._pass_on(owner, {key})
         return new
 
@@ -134,7 +147,7 @@ class KeyLines(dict[GroupJob, KeyedMessage]):
         if message is None or not message.begun & own:
             return 0
         earlier = message.held & (own - 1)
-        return message.chains[message.keys[index]] & (message.begun ^ own | earlier)
+        return message.chains[message.key_at(index)] & (message.begun ^ own | earlier)
 
     def look_again(self, key: bytes) -> None:
         """Make a key due again, unless it has begun; a message must have it."""
