@@ -98,6 +98,9 @@ class MemoryClient:
     def __exit__(self, *_: object) -> None:
         self.close()
 
+    def _pass_channel(self, _other: object) -> None:
+        """Do nothing, since it has no channel."""
+
     def close(self) -> None:
         """Close once, however often it is called."""
         self._relays.open_clients -= not self._closed

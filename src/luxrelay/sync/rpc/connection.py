@@ -189,6 +189,16 @@ class RelayConnection:
         for channel in filter(None, channels):
             channel.close()
 
+    def _pass_channel(self, other: RelayConnection) -> None:
+        """Move the channel to a client with the same address and credentials, if that has none.
+
+        No call may be under way. This client dials again if it is used before it gets one back.
+        """
+        with self._lock, other._lock:
+            if other._channel is None and not other._closed and other.tls == self.tls:
+                other._channel, self._channel = self._channel, None
+                other._is_failing = self._is_failing
+
     def _distrust(self, broken: grpc.Channel) -> None:
         """Dial again for the next call: gRPC has not ended one of this channel's in time."""
         with self._lock:

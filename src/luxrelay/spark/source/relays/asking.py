@@ -9,6 +9,7 @@ from luxrelay.errors import LuxRelayError, SyncRemoteError, SyncUnreachableError
 from luxrelay.spark.source.client import SourceClient, probe_s, warn_of_fault
 from luxrelay.spark.source.connection import connect
 from luxrelay.spark.source.options import SourceOptions
+from luxrelay.spark.source.relays.kept_connection import borrow
 from luxrelay.sync.rpc.client import RelaySyncClient
 from luxrelay.sync.rpc.config import SyncClientConfig
 from luxrelay.sync.rpc.faults import is_denied, is_unauthenticated
@@ -41,8 +42,12 @@ def ask_each[AnswerT](
     # The clients are closed first, which ends the calls of the threads that are late.
     with ThreadPoolExecutor(len(relays)) as pool, ExitStack() as stack:
         clients = {relay: stack.enter_context(connect(relay, options)) for relay in relays}
+        lenders = {x: borrow(x, client, options) for x, client in clients.items()}
         asked = {relay: pool.submit(ask, relay, client) for relay, client in clients.items()}
         done, _ = wait(asked.values(), deadline_s if len(options.relays) > 1 else None)
+        for relay, lender in lenders.items():
+            if lender and asked[relay] in done and not asked[relay].exception():
+                lender.take_back(clients[relay])
     for relay, future in asked.items():
         if future not in done:
             busy = client.busy if isinstance(client := clients[relay], SourceClient) else None
