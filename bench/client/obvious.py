@@ -2,7 +2,8 @@
 
 It sends lines of JSON with one call each, reads them back one at a time, and has Spark append them
 to a Delta table. Beside Kafka it also sends and reads them with keys and ids, and runs those as the
-jobs of a group. No client has an option. Each system has three servers, of which two sync a
+jobs of a group. `Arrow` sends the lines as one table, beside Kafka's loop, which is its only way.
+No client has an option. Each system has three servers, of which two sync a
 record before its acknowledgement, and only one system runs at a time. The first round warms the
 JVMs and is not counted. bench/figures.md describes each row.
 
@@ -29,7 +30,7 @@ from typing import Any, NamedTuple
 from bench.client.packs import PEER, Row, compared, two_digits
 from bench.support import peers_kafka
 from bench.support.rounds import spread
-from bench.support.systems import TOPICS, WAIT_S, our_servers, parse_options, their_servers
+from bench.support.systems import TOPICS, WAIT_S, Ours, our_servers, parse_options, their_servers
 from luxrelay import Client, Group
 from luxrelay.node.folder import read_runtime
 
@@ -37,7 +38,7 @@ RECORDS = 500_000
 JETSTREAM_PART = 10
 """JetStream gets this many times fewer records, which takes it about as long."""
 KEYS = 9_973
-SHAPES = ("send", "read", "keyed send", "keyed read", "group", "Spark")
+SHAPES = ("send", "read", "keyed send", "keyed read", "group", "Spark", "Arrow")
 AIMS = {
     ("send", "JetStream"): 2,
     ("send", "Kafka"): 2,
@@ -47,6 +48,7 @@ AIMS = {
     ("keyed read", "Kafka"): 4,
     ("group", "Kafka"): 1,
     ("Spark", "Kafka"): 2,
+    ("Arrow", "Kafka"): 1.2,
 }
 
 Records = list[bytes]
@@ -63,6 +65,8 @@ class Program(NamedTuple):
     prepare: Callable[[str], None] = lambda _: None
     keyed: Callable[[str, Records], dict[str, float]] | None = None
     """Returns the rates of the shapes whose records have keys and ids."""
+    send_table: Callable[[str, Records], float] | None = None
+    """Does as ``send`` does, in the fastest way for records that are in a table."""
 
 
 class Jobs:
@@ -105,6 +109,18 @@ def expect(received: Iterable[bytes], records: Records) -> None:
     """Take as many payloads as there are records, which they must equal."""
     if list(islice(received, len(records))) != records:
         raise RuntimeError("a record is missing or out of order")
+
+
+def arrow_rate(relays: Ours, topic: str, records: Records) -> float:
+    """Send the records as one table; return the rate after the first."""
+    import pyarrow as pa
+
+    def send_rows(rows: Any) -> None:
+        client.send_arrow(f"/bench/1/{topic}", rows)
+        client.flush()
+
+    with Client(relays.addresses, relays.token) as client:
+        return rate_after_first(send_rows, pa.table({"payload": records}))
 
 
 @contextmanager
@@ -150,7 +166,7 @@ def luxrelay(folder: Path) -> Iterator[Program]:
                 client.work(topic, jobs.handle, group=Group("g", ordered="key"), stop=jobs.done)
             return {"keyed send": sent, "keyed read": found, "group": jobs.rate}
 
-        yield Program(send, read, source, keyed=keyed)
+        yield Program(send, read, source, keyed=keyed, send_table=partial(arrow_rate, relays))
 
 
 @contextmanager
@@ -254,7 +270,7 @@ def kafka(folder: Path) -> Iterator[Program]:
     """A partition with three replicas."""
     with peers_kafka.kafka_cluster(folder) as addresses:
         steps, prepare = KafkaSteps(addresses), partial(peers_kafka.create_topic, addresses)
-        yield Program(steps.send, steps.read, steps.source, prepare, steps.keyed)
+        yield Program(steps.send, steps.read, steps.source, prepare, steps.keyed, steps.send)
 
 
 SYSTEMS = {"LuxRelay": luxrelay, "JetStream": jetstream, "Kafka": kafka}
@@ -308,6 +324,8 @@ def one_round(
     }
     if spark is not None and program.source is not None:
         rates["Spark"] = delta_rate(spark, program.source(topic), len(records))
+    if program.send_table is not None:
+        rates["Arrow"] = program.send_table(topic, records)
     if program.keyed is not None:
         program.prepare(keyed_topic)
         rates |= program.keyed(keyed_topic, records)

@@ -4,7 +4,8 @@ Each tree runs its own client against its own three relays, with the files of ``
 no option. A row has the CPU time of the clients and the relays together. It includes the third
 copy, and leaves out a client's start and what the relays use while idle. Trees and shapes take
 turns in each round, since the machine's speed changes within minutes. The shapes in TypeScript are
-left out until ``make npm`` has built that client.
+left out until ``make npm`` has built that client. `arrow` sends `key-and-id` as one table, which
+the release has to do with a loop.
 
 Prints one JSON line a result; its ratio is this tree's time over the release's, and
 ``client_ratio`` is that of the clients alone.
@@ -52,6 +53,7 @@ SHAPES = {
     "id": Shape(400_000, "id", taker="read"),
     "key-and-id": Shape(400_000, "key-and-id", taker="read"),
     "attributes": Shape(200_000, "attributes", taker="read"),
+    "arrow": Shape(400_000, "arrow"),
     "1kB": Shape(50_000, size_bytes=1000),
     "10kB": Shape(5000, size_bytes=10_000, taker="read"),
     "100kB": Shape(500, size_bytes=100_000, taker="read"),

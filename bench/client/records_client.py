@@ -70,6 +70,9 @@ def send(job: SimpleNamespace) -> None:
     if job.options == "async":
         asyncio.run(send_async(job))
         return
+    if job.options == "arrow":
+        send_table(job)
+        return
     topics, records = calls(job)
     key = "sender.pem" if job.options == "key-file" else vars(job).get("key_file")
     with Client(job.relays, job.token, key=key) as client:
@@ -109,6 +112,29 @@ def send_drawn_keys(job: SimpleNamespace) -> None:
         for number, topic, payload in calls(job)[1]:
             client.send(topic, payload, key=f"c{keys[number]}", id=f"order-{number}")
         client.flush()
+
+
+def send_table(job: SimpleNamespace) -> None:
+    """Send a table with record keys and ids."""
+    import pyarrow as pa
+
+    (topic,), records = calls(job)
+    table = pa.Table.from_pylist(
+        [{"payload": x, "key": f"c{n % 9973}", "id": f"order-{n}"} for n, _, x in records]
+    )
+
+    def send_rows(rows: pa.Table) -> None:
+        if hasattr(client, "send_arrow"):
+            client.send_arrow(topic, rows)
+        else:
+            for payload, key, job_id in zip(*rows.to_pydict().values(), strict=True):
+                client.send(topic, payload, key=key, id=job_id)
+        client.flush()
+
+    with Client(job.relays, job.token) as client:
+        send_rows(table[:1])
+        with measured():
+            send_rows(table)
 
 
 def paced[Item](items: Iterator[Item], per_s: float) -> Iterator[Item]:

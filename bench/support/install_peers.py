@@ -16,6 +16,7 @@ FOLDER = Path(__file__).resolve().parents[1] / ".peers"
 NATS = "github.com/nats-io/nats-server/v2@v2.15.4"
 GO_PLACES = ("/usr/local/go/bin/go", "/usr/lib/go/bin/go")
 KAFKA = "org.apache.kafka:kafka_2.13:4.4.0"
+KAFKA_MIRROR = "org.apache.kafka:connect-mirror:4.4.0"
 KAFKA_CLIENT = "confluent-kafka==2.16.2"
 KAFKA_CLIENT_FOLDER = FOLDER.parents[1] / ".make" / "kafka-python"
 """Outside bench, where every Python file is checked as ours."""
@@ -63,8 +64,9 @@ def _fetch_jars(coordinate: str, folder: Path, *options: str) -> None:
 
 
 def kafka() -> None:
-    """Fetch the broker, its client for Python, and its connector for the installed Spark."""
+    """Fetch the broker, MirrorMaker 2, the client for Python, and the connector for our Spark."""
     _fetch_jars(KAFKA, FOLDER / "kafka")
+    _fetch_jars(KAFKA_MIRROR, FOLDER / "kafka-mirror")
     # Spark has the connector's other dependencies itself.
     own = "spark-sql-kafka-0-10_2.13,spark-token-provider-kafka-0-10_2.13,kafka-clients"
     connector = f"{KAFKA_CONNECTOR}:{version('pyspark')}"

@@ -1,13 +1,13 @@
-"""Kafka as a peer of the benchmarks: three brokers of our own on loopback, and their client.
+"""Kafka as a peer of the benchmarks: brokers of our own on loopback, a mirror, and their client.
 
-`install_peers.py` fetches the broker, confluent-kafka and Spark's connector.
+`install_peers.py` fetches the broker, MirrorMaker 2, confluent-kafka and Spark's connector.
 """
 
 import importlib
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from types import ModuleType
@@ -26,10 +26,27 @@ listeners=PLAINTEXT://{address},CONTROLLER://{controller}
 advertised.listeners=PLAINTEXT://{address}
 controller.listener.names=CONTROLLER
 controller.quorum.voters={voters}
-min.insync.replicas=2
+min.insync.replicas={insync}
+offsets.topic.replication.factor={brokers}
 log.flush.interval.messages=1
 """
 """Two brokers sync a record before its acknowledgement, as two relays do."""
+MIRRORED_PREFIX = "home."
+"""MirrorMaker 2 puts this before the name of a topic's copy."""
+_MIRROR_SETTINGS = """\
+clusters=home,partner
+home.bootstrap.servers={home}
+partner.bootstrap.servers={partner}
+home->partner.enabled=true
+partner->home.emit.heartbeats.enabled=false
+replication.factor=1
+checkpoints.topic.replication.factor=1
+heartbeats.topic.replication.factor=1
+offset-syncs.topic.replication.factor=1
+offset.storage.replication.factor=1
+status.storage.replication.factor=1
+config.storage.replication.factor=1
+"""
 
 
 def _installed(folder: Path) -> Path:
@@ -55,25 +72,28 @@ def client_settings(addresses: str) -> dict[str, Any]:
     return {"bootstrap.servers": addresses, "log_level": 0}
 
 
-def create_topic(addresses: str, topic: str, config: dict[str, str] | None = None) -> None:
+def create_topic(
+    addresses: str, topic: str, config: dict[str, str] | None = None, brokers: int = BROKERS
+) -> None:
     """Create a topic with one partition, which keeps a sender's order, on all brokers."""
     admin = library("confluent_kafka.admin")
     client = admin.AdminClient(client_settings(addresses))
-    new = admin.NewTopic(topic, 1, BROKERS, config=config or {})
+    new = admin.NewTopic(topic, 1, brokers, config=config or {})
     client.create_topics([new])[topic].result(WAIT_S)
 
 
 @contextmanager
-def kafka_cluster(folder: Path) -> Iterator[str]:
+def kafka_cluster(folder: Path, brokers: int = BROKERS) -> Iterator[str]:
     """Start the brokers, and yield their addresses with commas between them."""
-    java = ["java", "-Xmx1g", "-cp", f"{_installed(FOLDER / 'kafka')}/*"]
+    java = _java("kafka")
     places = [f"127.0.0.1:{port}" for first in [free_port()] for port in range(first, first + 6)]
-    addresses, controllers = places[:BROKERS], places[BROKERS:]
+    addresses, controllers = places[:brokers], places[-brokers:]
     voters = ",".join(f"{number}@{each}" for number, each in enumerate(controllers))
     folder.mkdir(parents=True)
     with ExitStack() as stack:
         for number, (address, controller) in enumerate(zip(addresses, controllers, strict=True)):
             values = {"address": address, "controller": controller, "voters": voters}
+            values |= {"brokers": str(brokers), "insync": str(min(2, brokers))}
             settings = folder / f"{number}.properties"
             settings.write_text(
                 _SETTINGS.format(number=number, data=folder / str(number), **values)
@@ -88,10 +108,36 @@ def kafka_cluster(folder: Path) -> Iterator[str]:
         yield ",".join(addresses)
 
 
+@contextmanager
+def mirror_maker(folder: Path, home: str, partner: str, topics: Iterable[str]) -> Iterator[None]:
+    """Copy all topics from one lone broker to another; it begins once these have their copies."""
+    folder.mkdir(parents=True)
+    settings = folder / "mirror.properties"
+    settings.write_text(_MIRROR_SETTINGS.format(home=home, partner=partner))
+    command = [*_java("kafka-mirror"), "org.apache.kafka.connect.mirror.MirrorMaker", settings]
+    copies = {MIRRORED_PREFIX + each for each in topics}
+    client = library("confluent_kafka.admin").AdminClient(client_settings(partner))
+    with ExitStack() as stack:
+        log = stack.enter_context((folder / "mirror.log").open("wb"))
+        mirror = stack.enter_context(subprocess.Popen(command, stdout=log, stderr=log))
+        stack.callback(mirror.kill)
+        until = time.monotonic() + 3 * WAIT_S
+        while not copies <= client.list_topics(timeout=WAIT_S).topics.keys():
+            if mirror.poll() is not None or time.monotonic() > until:
+                said = (folder / "mirror.log").read_text()[-1000:]
+                raise TimeoutError(f"MirrorMaker 2 did not come up: {said}")
+            time.sleep(0.5)
+        yield
+
+
+def _java(jars: str) -> list[str]:
+    return ["java", "-Xmx1g", "-cp", f"{_installed(FOLDER / jars)}/*"]
+
+
 def _await_brokers(addresses: str) -> None:
     client = library("confluent_kafka.admin").AdminClient(client_settings(addresses))
     until = time.monotonic() + WAIT_S
-    while len(client.list_topics(timeout=WAIT_S).brokers) < BROKERS:
+    while len(client.list_topics(timeout=WAIT_S).brokers) <= addresses.count(","):
         if time.monotonic() > until:
             raise TimeoutError("Kafka did not come up")
         time.sleep(0.2)
