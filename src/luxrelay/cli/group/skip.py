@@ -15,7 +15,8 @@ def skip(arguments: argparse.Namespace) -> int:
     letters, record = stored_letters(arguments)
     dead = [each for each in letters if each.from_relay and not record.has(each)]
     gone = without_letter(arguments, letters, record)
-    chosen = list(dead) if arguments.all else []
+    # Only who names a letter cancels its retry: `retry ID` and then `skip --all` keeps that one.
+    chosen = [each for each in dead if not record.is_retrying(each)] if arguments.all else []
     parked = list(gone) if arguments.all else []
     if key := arguments.record_key:
         chosen = [each for each in dead if each.letter.key == key]
@@ -34,9 +35,7 @@ def skip(arguments: argparse.Namespace) -> int:
     skipped = {(each.source, each.header.content_id): each.id for each in chosen}
     skipped |= {(each.source, each.letter_id): each.letter_id.hex() for each in parked}
     for source in {source for source, _ in skipped}:
-        record.record(
-            source, [letter_id for own, letter_id in skipped if own == source], skipped=True
-        )
+        record.skip(source, [letter_id for own, letter_id in skipped if own == source])
     if arguments.json:
         print_json({"topic": arguments.topic, "skipped": list(skipped.values())})
     else:

@@ -43,18 +43,23 @@ def stored_letters(arguments: argparse.Namespace) -> tuple[list[PublishedLetter]
     return letters, record
 
 
-def _topics_of_groups(arguments: argparse.Namespace) -> list[str]:
+def groups_of(arguments: argparse.Namespace) -> dict[str, str]:
+    """Return the dead-letter topic of each selected group; raises `ClientRefusedError`."""
     with chosen_relays(arguments).client() as client:
-        try:
-            return client.call(Call(target="/v1/groups", read=partial(_read_topics, arguments)))
-        except ClientRefusedError:  # a limited token may not list groups
-            return []
+        return client.call(Call(target="/v1/groups", read=partial(_read_groups, arguments)))
 
 
-def _read_topics(arguments: argparse.Namespace, answer: GatewayResponse) -> list[str]:
+def _read_groups(arguments: argparse.Namespace, answer: GatewayResponse) -> dict[str, str]:
     groups = (x for x in json.loads(answer.body)["groups"] if x["topic"] == arguments.topic)
-    topics = {str(x["deadLetters"]) for x in groups if arguments.group in {None, x["group"]}}
-    return sorted(topics - {""})
+    own = (x for x in groups if arguments.group in {None, x["group"]})
+    return {str(x["group"]): str(x["deadLetters"]) for x in own}
+
+
+def _topics_of_groups(arguments: argparse.Namespace) -> list[str]:
+    try:
+        return sorted(set(groups_of(arguments).values()) - {""})
+    except ClientRefusedError:  # a limited token may not list groups
+        return []
 
 
 def _letters(arguments: argparse.Namespace, source: str) -> Iterator[PublishedLetter]:
@@ -114,6 +119,7 @@ def without_letter(
         each
         for each in record.parking.values()
         if each.letter_id not in stored
+        and each.letter_id not in record.retrying
         and each.topic == arguments.topic
         and arguments.group in {None, each.group}
     ]

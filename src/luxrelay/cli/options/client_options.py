@@ -70,13 +70,13 @@ def add_key(parser: argparse.ArgumentParser) -> None:
     add_passphrase_file(parser)
 
 
-def chosen_key(arguments: argparse.Namespace, default: str = "sender.pem") -> SigningKey:
+def chosen_key(arguments: argparse.Namespace) -> SigningKey:
     """Return the key that --key names, else the user's default one."""
     if arguments.key is not None:
         return open_key(arguments.key, arguments.passphrase_file)
     with file_errors(config_folder(), "the default key"):
         make_folder(config_folder())
-    return sender_key(config_folder() / default)
+    return sender_key(config_folder() / "sender.pem")
 
 
 def read_message(path: Path) -> bytes:

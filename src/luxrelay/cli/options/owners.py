@@ -3,16 +3,8 @@
 import argparse
 from collections.abc import Sequence
 
-import anyio
-
-from luxrelay.bus import MsgHeader
 from luxrelay.bus.topics.patterns import TopicPattern
-from luxrelay.client.client import AsyncClient
-from luxrelay.client.connection import Connection
-from luxrelay.client.core.owners.page import PageFilter
 from luxrelay.client.core.senders import addresses
-from luxrelay.client.core.topics import Topics
-from luxrelay.client.values import Message
 from luxrelay.errors import UsageError
 
 
@@ -47,20 +39,3 @@ def chosen_owners(
             if found.setdefault(each, address) != address:
                 raise UsageError(f"the topic {each!r} has two owners", where="--owner")
     return found
-
-
-def admitted(
-    relay: Connection, owners: dict[str, bytes], headers: Sequence[MsgHeader]
-) -> set[bytes]:
-    """Return the content ids of those verified headers of the one topic that count."""
-    topics = Topics(owners)
-    (parent,) = topics.names
-    messages = [
-        Message(header=x, blob=None, parent=parent, received_at=0, expires_at=0) for x in headers
-    ]
-
-    async def ask() -> list[Message]:
-        async with AsyncClient(relay, owners=owners) as client:
-            return await PageFilter(client._core, topics, ()).of(messages)  # noqa: SLF001
-
-    return {each.header.content_id for each in anyio.run(ask)}
