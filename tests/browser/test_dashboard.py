@@ -668,6 +668,8 @@ def test_a_retried_job_is_no_longer_dead(node: Any, browser: Browser) -> None:
     done = run_command(*words, variables={"LUXRELAY_TOKEN": token})
 
     assert done.returncode == 0, done.stderr
+    with Client(runtime.gateway, token) as client:
+        client.subscribe(ORDERS, group="billing").receive(60).ack(wait=True)
     browser.until(
         f"{says('history', 'Retried or skipped.')} && {says('group-rows', '01 retried, skipped')}"
     )
@@ -781,6 +783,10 @@ def test_groups_that_share_a_topic_have_their_own_dead_letters(node: Any, browse
     done = run_command(*words, variables={"LUXRELAY_TOKEN": token})
 
     assert done.returncode == 0, done.stderr
+    with Client(runtime.gateway, token) as client:
+        member = client.subscribe(ORDERS, group="billing")
+        for _ in range(5):
+            member.receive(60).ack(wait=True)
     browser.until(f"{cells}.join() === '05 retried, skipped or expired,4'")
     assert browser.errors == []
 

@@ -100,7 +100,7 @@ def test_the_archive_keeps_its_order(expected, cli):
 
 def test_attempts_waits_and_a_retry_go_on(gateway, cli):
     """The retry runs only in the group that failed, and is not made again."""
-    retry = ("group", "retry", JOBS, "--all", "--json", "--key=retrier.pem", "--gateway", gateway)
+    retry = ("group", "retry", JOBS, "--all", "--json", "--gateway", gateway)
     assert json.loads(cli(*retry))["retried"] == []
 
     def take(client, group, count):

@@ -72,7 +72,7 @@ def test_a_group_goes_on_inside_a_pack_and_retries_the_letter_of_a_record(expect
         (message,) = client.history(f"{JOBS}/dead-letters")
         letter = DeadLetter.decode(message.payload)
         assert (letter.payload, letter.index, letter.proven) == (b"line 0", 0, True)
-        cli("group", "retry", JOBS, "--all", "--key=carol.pem", "--gateway", relay.gateway)
+        cli("group", "retry", JOBS, "--all", "--gateway", relay.gateway)
         assert work() == "line 0"
 
 

@@ -18,7 +18,7 @@ from luxrelay.bus import NamespaceId, SigningKey, topic_namespace
 from luxrelay.bus.erasure.erase_keys import RetiredKey
 from luxrelay.bus.erasure.orders import Order, OrderScope
 from luxrelay.bus.records.envelope import MessageEnvelope, wrap
-from luxrelay.bus.records.retry import originals_after
+from old_retries import originals_after
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
 
 ROOM, PURGED = "/chat/1/room", "/chat/1/purged"

@@ -101,7 +101,7 @@ def command(path: tuple[str, ...], address: str, folder: Path) -> list[str]:
         ("group", "reset"): [TOPIC, "billing", "--to", "earliest", *gateway],
         ("group", "delete"): [TOPIC, "billing", *gateway],
         ("group", "dead-letters"): [TOPIC, *gateway],
-        ("group", "retry"): [TOPIC, "--all", "--key", str(key), *gateway],
+        ("group", "retry"): [TOPIC, "--all", *gateway],
         ("group", "work"): [TOPIC, "billing", "true", *gateway, *once],
         ("group", "skip"): [TOPIC, "--record-key", "order-17", *gateway],
         ("table",): [TOPIC, *gateway, *once],

@@ -288,8 +288,6 @@ def test_a_dead_letter_keeps_them_and_runs_again_in_spite_of_its_id(run, relay, 
         assert run("group", "retry", topic, "--all")[0] == 0
         again = taken(jobs, 3)
     assert seen(again) == expected
-    envelopes = [unwrap(each)[0] for each in held(relay, again[0].header.namespace_id)]
-    assert [(x.retry, x.groups, x.delay_ms) for x in envelopes] == [(True, ("workers",), 0)] * 3
 
 
 def test_the_largest_jobs_are_put_back_from_their_dead_letters(run, relay, topic):

@@ -5,6 +5,7 @@ import shutil
 import time
 
 import pytest
+from old_retries import retry_of
 from forked import run_command
 
 from luxrelay import Client
@@ -140,15 +141,15 @@ def test_a_leaked_key_is_retired(relays, tmp_path, eventually):
 
 
 @pytest.mark.long
-def test_a_retry_goes_with_its_sender_and_an_unmarked_copy_is_named(relays, eventually):
+def test_a_retry_of_the_last_release_goes_with_its_sender_and_an_unmarked_copy_is_named(relays, eventually):
     relays.start(1, 2)
-    where = "--gateway", relays.at(1).gateway, "--token-file", relays.folder / "app.token"
     with Client(relays.relay(1), replicas=2) as customer, Client(relays.relay(1)) as worker:
         job = customer.publish(JOBS, SECRET).content_id.hex()
         with worker.subscribe(JOBS, group="g") as jobs:
             jobs.receive(WAIT_S).reject("no")
             eventually(lambda: payloads(relays, 1, f"{JOBS}/dead-letters"), WAIT_S)
-            assert run_command("group", "retry", JOBS, "--all", *where).returncode == 0
+            (letter,) = worker.history(f"{JOBS}/dead-letters")
+            worker._call(worker._inner._publish_blob, JOBS, retry_of(letter))
             jobs.receive(WAIT_S).reject("no")
             eventually(lambda: len(payloads(relays, 1, f"{JOBS}/dead-letters")) == 2, WAIT_S)
         copies = [*worker.history(f"{JOBS}/dead-letters"), *worker.history(JOBS)]

@@ -153,8 +153,7 @@ def test_every_other_key_is_complete_and_in_order(source, tmp_path, caplog):
         assert [x["key"] for x in left.get("/v1/groups")["groups"][0]["parked"]] == [failing]
         runs = list(workers.runs)
         workers.failing = None
-        words = "--all", "--gateway", left.url, "--key", tmp_path / "retry.pem"
-        assert run_command("keys", "new", tmp_path / "retry.pem").returncode == 0
+        words = "--all", "--gateway", left.url
         retry = run_command(
             "group", "retry", TOPIC, *words, variables={"LUXRELAY_TOKEN": cluster.token}
         )

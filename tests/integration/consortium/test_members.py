@@ -5,6 +5,7 @@ from itertools import count
 from random import Random
 
 import pytest
+from old_retries import retry_of
 from forked import run_command
 from mixed_traffic import SIZES
 from partner_lies import frame, new_sender, now_ms, send_every_way, signed
@@ -270,20 +271,18 @@ def test_a_partner_that_makes_up_history_does_not_prolong_a_start(firms, new_par
 
 
 @pytest.mark.long
-def test_a_retry_stays_within_its_firm(firms, new_partner):
+def test_a_retry_of_the_last_release_stays_within_its_firm(firms, new_partner):
     (first, second), partner, late = firms.found("shipper", 2), new_partner(), new_partner("late")
     firms.start(first, second)
     for relay in (first, second):
         partner.visit(relay.address)
-    create_key_file(key := firms.folder / "orders.pem", writer := new_sender())
-    publish(first, *(payloads := {b"small", b"large" * 20_000}), key=writer)
+    publish(first, *(payloads := {b"small", b"large" * 20_000}))
     with first.application() as client, client.subscribe(ORDERS, group="night-shift") as jobs:
         for _ in payloads:
             jobs.receive(60).reject("no")
         wait_for(lambda: len(first.messages(f"{ORDERS}/dead-letters")) == 2, "the dead letters")
-        retry = "group", "retry", ORDERS, "--all"
-        assert "would see gaps" in command(firms, first, *retry, "--key", key).stderr
-        assert command(firms, first, *retry).returncode == 0
+        for letter in client.history(f"{ORDERS}/dead-letters"):
+            client._call(client._inner._publish_blob, ORDERS, retry_of(letter))
         assert {jobs.receive(60).payload for _ in payloads} == payloads
     until_stored(first.payloads(ORDERS), second)
     assert command(firms, first, "pub", ORDERS, "later").returncode == 0
@@ -292,27 +291,6 @@ def test_a_retry_stays_within_its_firm(firms, new_partner):
         wait_for(lambda x=mock: x.compared and b"later" in x.payloads(), "the later message")
         assert mock.payloads() == payloads | {b"later"}
         assert {each.header.seq for each in mock.received if each.payload == b"later"} == {1}
-
-
-@pytest.mark.long
-def test_a_job_without_room_for_the_mark_of_its_firm_is_retried_only_on_request(firms):
-    (shipper,) = firms.found("shipper")
-    firms.start(shipper)
-    publish(shipper, bytes(2**21), b"small")
-    with shipper.application() as client, client.subscribe(ORDERS, group="night-shift") as jobs:
-        for _ in range(2):
-            jobs.receive(60).reject("no")
-        listed = lambda: command(firms, shipper, "group", "dead-letters", ORDERS).stdout  # noqa: E731
-        wait_for(lambda: listed().count("night-shift") == 2, "the dead letters")
-        done = command(firms, shipper, "group", "retry", ORDERS, "--all")
-        assert (done.returncode, "stays a dead letter" in done.stderr) == (1, True)
-        assert jobs.receive(60).payload == b"small"
-        assert len(shipper.messages(ORDERS)) == 3
-        done = command(firms, shipper, "group", "retry", ORDERS, "--all", "--partners-too")
-        assert (done.returncode, "also partners'" in done.stderr) == (0, True)
-        assert jobs.receive(60).payload == bytes(2**21)
-    # Partners get the second retry but not the first, so one lane for both would have a gap.
-    assert len({each.header.namespace_id for each in shipper.messages(ORDERS)}) == 3
 
 
 @pytest.mark.long

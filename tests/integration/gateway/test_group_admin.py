@@ -225,9 +225,7 @@ def test_dead_letters_are_shown_and_put_back_once(
         "bad\\x1b[2J",
     ]
     assert "untrusted" in forged
-    words = "--all", "--trust", own, "--key", str(tmp_path / "key.pem")
-    assert main(["keys", "new", words[-1]]) == 0
-    capsys.readouterr()
+    words = "--all", "--trust", own
     assert run("retry", *words, code=1)[0] == "1"  # the forged one is left out
     assert run("retry", *words, "--group", "billing")[0] == "0"
     assert payloads_of(delivered(socket, 1)) == [b"bad\x1b[2J"]

@@ -4,6 +4,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 import trio
+from old_retries import retry_of
 
 from luxrelay import Client, Group
 from luxrelay.bus import MsgHeader, SigningKey
@@ -20,7 +21,7 @@ from luxrelay.node.core.groups.waiting import jobs as waiting
 from luxrelay.node.health.groups import group_problems
 
 from .conftest import PARENT, TOPIC, now_ms
-from .test_consumer_groups import PRIVATE, WAIT_S, delivered, one, relays  # noqa: F401
+from .test_consumer_groups import DEAD, PRIVATE, WAIT_S, delivered, one, relays  # noqa: F401
 from .test_retries import Shop
 
 # ruff: noqa: F811  the fixture is imported
@@ -123,15 +124,14 @@ def test_a_key_whose_letter_is_skipped_goes_on(shop, eventually, capsys):
         assert finish(jobs, 1) == ["a0 late"]
 
 
-def test_a_retry_that_was_published_twice_runs_once(shop, eventually, monkeypatch):
+def test_a_retry_of_the_last_release_that_was_published_twice_runs_once(shop, eventually):
     publish(shop, "a0", "a1")
     with worker(shop) as jobs:
         park(shop, jobs, eventually)
-        with monkeypatch.context() as killed:
-            killed.setattr("luxrelay.cli.group.retried.RetryRecord.add", lambda *_: None)
-            assert shop.retry("--all") == 1
+        (letter,) = shop.client.history(DEAD)
+        shop.relay.publish(retry_of(letter), retry_of(letter))
         assert has_nothing_else(shop, jobs)
-        assert shop.retry("--all") == 1
+        shop.post("/v1/retries", topic=DEAD, contentIds=[letter.header.content_id.hex()])
         assert finish(jobs, 2) == ["a0", "a1"]
 
 

@@ -190,6 +190,9 @@ def http_call(stand: RunningGateway, method: str, path: str, operation: Any, *, 
             "/v1/cluster/tokens": [{"request": ""}],
             "/v1/cluster/erasures": [{"orders": []}],
             "/v1/cluster/erasures/preview": [{"scope": "topic", "targets": [topic.id.hex()]}],
+            "/v1/groups/retry": [
+                {"topic": topic.name, "group": "g", "deadLetters": topic.name, "letterIds": []}
+            ],
             "/v1/retries": [{"topic": topic.name, "contentIds": []}],
             "/v1/events": [{"namespaces": [each.hex()]} for each in topic.ids["namespace"]],
         }[path]
@@ -345,7 +348,8 @@ def test_no_call_reads_or_writes_another_topic(world: World, kind: str) -> None:
         assert all(refused for refused, _ in calls[name](token, own, named)), name
     answered = {name: ask(token, own, named) for name, ask in public.items()}
     refused = {x for x, found in answered.items() if all(no for no, _ in found)}
-    assert refused == WHOLE_RELAY | ({"POST /v1/retries"} if kind.startswith("JWT") else set())
+    of_operator = {"POST /v1/retries", "POST /v1/groups/retry"}
+    assert refused == WHOLE_RELAY | (of_operator if kind.startswith("JWT") else set())
     with_data = {x for x, found in answered.items() if any(own.shows_in(y) for _, y in found)}
     assert with_data >= {
         "GET /v1/messages", "GET /v1/messages/{message}", "GET /v1/namespaces", "GET /v1/stream",

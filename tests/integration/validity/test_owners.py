@@ -115,7 +115,7 @@ def test_a_reply_counts_by_the_owner_of_its_topic(unguarded, responder, caplog):
             serving.join()
 
 
-def test_the_commands_check_and_a_retry_signs_no_refused_job(unguarded, tmp_path, capsys):
+def test_the_commands_check_and_a_retry_admits_no_refused_job(unguarded, tmp_path, capsys):
     def run(*words):
         code = main([*words, "--gateway", unguarded.url, "--token-file", str(tmp_path / "token")])
         return code, *capsys.readouterr()
@@ -142,13 +142,11 @@ def test_the_commands_check_and_a_retry_signs_no_refused_job(unguarded, tmp_path
             unchecked.receive(120).reject()
         letters = client.subscribe(f"{OPEN}/dead-letters")
         assert all(letters.receive(120) for _ in range(3))
-        key = str(tmp_path / "key.pem")
-        assert main(["keys", "new", key]) == 0
-        retry = "group", "retry", OPEN, "--all", "--key", key
-        for words in (("--group", "g"), ("--group", "h", "--owner", owner)):
-            code, _, errors = run(*retry, *words)
-            assert (code, "left out 1 dead letters" in errors) == (1, True)
-        assert sorted(each.text for each in client.history(OPEN)) == ["pay 10", "pay 10", "pay 99"]
+        unchecked.close()
+        assert run("group", "retry", OPEN, "--all", "--group", "h")[0] == 0
+        assert run("sub", OPEN, "--group", "h", "--owner", owner, "--count", "1")[1] == "pay 10\n"
+        assert b"refused by owners" in letters.receive(120).payload
+        assert sorted(each.text for each in client.history(OPEN)) == ["pay 10", "pay 99"]
 
 
 def test_spark_leaves_out_what_a_relay_adds_and_never_goes_back(new_node, tmp_path, caplog):

@@ -108,7 +108,7 @@ def test_the_past_counts_after_every_step_and_the_old_key_is_refused(firm, monke
         assert sorted(jobs.receive(120).text for _ in range(3)) == ["a", "b", "c"]
 
 
-def test_a_packed_job_of_a_retired_key_is_retried(firm, tmp_path):
+def test_a_packed_job_of_a_retired_key_is_retried(firm):
     publish(firm.connection, STAYS, TOPIC, *map(str, range(50)), pack=True)
     with Client(firm.connection) as client:
         jobs = client.subscribe(TOPIC, group="workers")
@@ -117,12 +117,12 @@ def test_a_packed_job_of_a_retired_key_is_retried(firm, tmp_path):
         job.reject()
         assert client.subscribe(f"{TOPIC}/dead-letters").receive(120)
     assert firm.replace(STAYS, JOINS, UNUSED) == 0
-    create_key_file(key := tmp_path / "new.pem", signing_key(number=JOINS))
 
-    where = "--gateway", firm.relay.at.gateway, "--key", str(key)
-    assert main(["group", "retry", TOPIC, "--all", "--owner", address(OWNER).hex(), *where]) == 0
+    assert main(["group", "retry", TOPIC, "--all", "--gateway", firm.relay.at.gateway]) == 0
 
-    assert firm.counted().count(job.text) == 2
+    with Client(firm.connection, owners=OWNERS) as client:
+        jobs = client.subscribe(TOPIC, group="workers")
+        assert job.text in (jobs.receive(120).text for _ in range(50))
 
 
 def test_a_long_past_counts_everywhere_and_a_new_content_for_an_old_slot_nowhere(

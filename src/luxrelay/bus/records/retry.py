@@ -1,5 +1,7 @@
 """The messages of which a retry is a copy, named so that every erasure order can match them. Pure.
 
+Only `group retry` up to 0.9.0 makes such messages; a group now runs the original itself.
+
 Source: docs/reference/wire-formats.md.
 """
 
@@ -7,8 +9,8 @@ import re
 from typing import Final, NamedTuple
 
 from luxrelay.bus.header import MsgHeader
-from luxrelay.bus.records.envelope import RETRY_MARKERS, MessageEnvelope, read_envelope
-from luxrelay.bus.records.pack import record_id, record_index
+from luxrelay.bus.records.envelope import RETRY_MARKERS, read_envelope
+from luxrelay.bus.records.pack import record_id
 
 ORIGINALS_MAX: Final = 16
 """The most originals that a retry names: the sender's own message, and its latest retries."""
@@ -30,22 +32,6 @@ def original_of(header: MsgHeader, index: int | None = None) -> Original:
     content_id = header.content_id if index is None else record_id(header.content_id, index)
     place = header.message_id, header.namespace_id
     return Original(content_id, *place, header.sender_address, header.timestamp)
-
-
-def originals_after(
-    header: MsgHeader, envelope: MessageEnvelope, index: int | None = None
-) -> tuple[str, ...]:
-    """Return `MessageEnvelope.originals` for the retry of a message, which may be a retry too.
-
-    A record, given by the pack's header and an index, is named after its pack: the erasure of
-    either covers the retry, and that of another record does not.
-    """
-    texts = list(filter(_TEXT.fullmatch, envelope.originals))
-    for *ids, timestamp in dict.fromkeys([original_of(header), original_of(header, index)]):
-        texts.append(":".join([*(each.hex() for each in ids), str(timestamp)]))
-    first, *second = (bytes.fromhex(each.partition(":")[0]) for each in texts[:2])
-    kept = 2 if second and record_index(first, second[0]) is not None else 1
-    return *texts[:kept], *texts[kept:][kept - ORIGINALS_MAX :]
 
 
 def is_marked_retry(blob: object) -> bool:

@@ -102,6 +102,8 @@ class Ledger:
         self.deletions = Deletions(config)
         self.runs = RunTable(slices.database, config)
         self.holds = Holds()
+        self.needed: Mapping[NamespaceId, int] = {}
+        """In each lane of dead letters, the first sequence that a retry still needs."""
         self.held = 0
         """The number of expired messages that wait for the archive."""
         self.holding: set[NamespaceId] = set()
@@ -214,6 +216,13 @@ class Ledger:
             return state.watermark
         parent = self.states.get(state.parent)
         return None if parent is None or parent.watermark is None else 0
+
+    def kept_after(self, state: NamespaceState) -> int | None:
+        """Return the sequence above which expired messages wait for the archive or for a retry."""
+        watermark = self.watermark(state)
+        if (first := self.needed.get(state.namespace_id)) is None:
+            return watermark
+        return first - 1 if watermark is None else min(watermark, first - 1)
 
     def arrived_by(self, state: NamespaceState) -> int:
         """Return a time by which all messages of a lane had arrived."""

@@ -17,7 +17,7 @@ from luxrelay.bus.records.excerpt import Excerpt, sign_pack
 from luxrelay.bus.records.fields import encode_fields
 from luxrelay.bus.records.pack import new_pack
 from luxrelay.bus.records.record import records_of
-from luxrelay.bus.records.retry import originals_after
+from old_retries import originals_after
 from luxrelay.node.store import PutOutcome
 
 from .test_erased_records import SEED, store, stored

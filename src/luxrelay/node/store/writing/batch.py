@@ -459,13 +459,19 @@ class PendingWrite:
         return namespace
 
     def set_aside(self, where: Slice, key: bytes) -> bool:
-        """Hold the expired message ``key`` for the archive; False if it already was held."""
+        """Hold the expired message ``key``, which `is_kept`; False if it already was held."""
         if where.held and where.get(layout.HELD, key) is not None:
             return False
         self._rows.hold(where, key)
         self._held += 1
         self._holding.add(layout.split_slot(key)[0])
         return True
+
+    def is_kept(self, key: bytes) -> bool:
+        """Return True when the archive or a retry needs the message ``key`` past its expiry."""
+        namespace, seq = layout.split_slot(key)
+        after = self._ledger.kept_after(self._known(namespace))
+        return after is not None and seq > after
 
     def is_unread(self, key: bytes) -> bool:
         """Return True when an archive reads the namespace of ``key`` and has not come so far."""
@@ -547,9 +553,10 @@ class PendingWrite:
     def may_drop(self, chosen: Slice, cutoff_ms: int) -> bool:
         """Return True when a slice that is past its time may go as a whole.
 
-        Not while the archive has something to read in it that is not past the cut-off.
+        Not while the archive or a retry needs something in it that is not past the cut-off.
         """
-        if not any(self._is_behind(chosen, namespace) for namespace in chosen.shares):
+        lasts = (layout.slot_key(name, share.last) for name, share in chosen.shares.items())
+        if not any(map(self.is_kept, lasts)):
             return True
         newest = chosen.table.last_key(b"", b"", layout.TIMES)
         return newest is None or layout.read_u64(newest) <= cutoff_ms

@@ -217,13 +217,13 @@ class Evictor:
         held = ledger.quotas.counted_bytes(account)
         if 100 * held <= WARN_BYTES_PERCENT * (held + ledger.quotas.room_of(account)):
             return []
-        watermark = ledger.watermark(state)
+        kept_after = ledger.kept_after(state)
         found = []
         start = layout.slot_key(lane, state.earliest)
         for key, value in self._slices.scan(layout.HEADERS, start, layout.after(lane)):
             _, seq = layout.split_slot(key)
-            is_archived = watermark is None or seq <= watermark
-            if not (is_archived and is_retried(seq, layout.decode_row(value).timestamp)):
+            may_go = kept_after is None or seq <= kept_after
+            if not (may_go and is_retried(seq, layout.decode_row(value).timestamp)):
                 break
             found.append(key)
         return found
@@ -245,12 +245,12 @@ class Evictor:
         return self._slices.keys(layout.TIMES, layout.u64(start), layout.u64(cutoff_ms + 1))
 
     def released(self) -> Iterator[bytes]:
-        """Yield the keys of messages that waited for the archive and were read by it."""
+        """Yield the keys of messages that the archive or a retry has needed, and no longer does."""
         for namespace in sorted(self._ledger.holding):
-            watermark = self._ledger.watermark(self._ledger.states[namespace])
+            after = self._ledger.kept_after(self._ledger.states[namespace])
             end = layout.after(namespace)
-            if watermark is not None and watermark < c.MAX_U64:
-                stop = layout.slot_key(namespace, watermark + 1)
+            if after is not None and after < c.MAX_U64:
+                stop = layout.slot_key(namespace, after + 1)
             else:
                 stop = end
             yield from self._slices.keys(layout.HELD, namespace, stop)

@@ -713,11 +713,11 @@ class StoreWriter:
         pending = self._begin()
         sweep = Sweep(where, now_ms, limit)
         due = sweep.chunk()
-        pending.prefetch([key for key in due if not pending.is_unread(key)])
+        pending.prefetch([key for key in due if not pending.is_kept(key)])
         removed = looked_at = 0
         namespaces: set[NamespaceId] = set()
         for key in due:
-            if pending.is_unread(key):
+            if pending.is_kept(key):
                 looked_at += pending.set_aside(where, key)
             else:
                 namespaces.add(pending.forget(key))
