@@ -19,11 +19,13 @@ from luxrelay.bus.records.pack import new_pack
 from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner
 from luxrelay.node.core.groups.letters import dead_letters, retry_driver, retry_jobs
+from luxrelay.node.store.config import take_cut_offs
 from luxrelay.node.store.cut_offs import CutOff, CutOffs
 
 from .conftest import TOPIC, now_ms
 from .end_users import Issuer
 from .test_consumer_groups import DEAD, WAIT_S, handle, one, relays  # noqa: F401
+from .test_record_jobs import order_for
 
 # ruff: noqa: F811  the fixtures are imported
 
@@ -290,7 +292,7 @@ def test_a_job_that_is_deleted_does_not_run_but_one_that_has_expired_does(
     else:
         cut_off = CutOff(header.timestamp, header.timestamp if how == "deleted" else 0)
         cut_offs = {topic_namespace(TOPIC): cut_off}
-        set_cut_offs(store, CutOffs(header.timestamp, lambda x: cut_offs.get(x, CutOff())))
+        take_cut_offs(store.config, CutOffs(header.timestamp, lambda x: cut_offs.get(x, CutOff())))
     assert len(shop.drain("billing")) == (how == "shortened")
     eventually(lambda: shop.relay.status().lag == 0)
     if how == "deleted":
@@ -335,7 +337,7 @@ def test_a_record_without_a_proof_runs_only_from_its_stored_pack(shop):
         assert job.text == "0"
     sent_ms = MsgHeader.decode(sent.header).timestamp
     cut_offs = {topic_namespace(TOPIC): CutOff(sent_ms)}
-    set_cut_offs(shop.relay.stand.store, CutOffs(sent_ms, lambda x: cut_offs.get(x, CutOff())))
+    take_cut_offs(shop.relay.stand.store.config, CutOffs(sent_ms, lambda x: cut_offs.get(x, CutOff())))
     assert shop.retry(second["id"], code=1) == 0
     assert "no proof" in shop.warnings
 

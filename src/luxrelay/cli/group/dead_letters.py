@@ -89,7 +89,8 @@ def _show(arguments: argparse.Namespace) -> int:
         print(table(names, [[each[name] for name in names] for each in described]))
     else:
         print("no dead letters")
-    for each in without_letter(arguments, found, record):
+    gone = without_letter(arguments, found, record)
+    for each in (each for each in gone if each.letter_id not in record.retrying):
         what = f"a key of the group {each.group} is parked behind a letter that is gone"
         how = f"`group skip` takes its id, {each.letter_id.hex()[:ID_CHARS]}"
         print(printable(f"luxrelay: warning: {what}; {how}"), file=sys.stderr)

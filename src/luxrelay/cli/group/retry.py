@@ -37,7 +37,7 @@ def retry(arguments: argparse.Namespace) -> int:
         _require_group(arguments)
     letters, untrusted = _chosen(arguments, found, record)
     _confirm_losses(arguments, letters, record)
-    done, problems = _ask_for_all(arguments, letters)
+    done, problems = _ask_for_all(arguments, letters, record)
     for problem in problems:
         print(printable(f"luxrelay: {problem}"), file=sys.stderr)
     if arguments.json:
@@ -97,27 +97,27 @@ def _confirm_losses(
 
 
 def _ask_for_all(
-    arguments: argparse.Namespace, letters: Sequence[PublishedLetter]
+    arguments: argparse.Namespace, letters: Sequence[PublishedLetter], record: RetryRecord
 ) -> tuple[list[str], list[str]]:
-    """Return the ids of the jobs whose retries a relay has taken, and what has gone wrong."""
-    requests = defaultdict[tuple[str, str], list[PublishedLetter]](list)
+    """Return the ids of the jobs whose retries are new, and what has gone wrong."""
+    requests = defaultdict[tuple[str, str, bool], list[PublishedLetter]](list)
     for each in letters:
-        requests[each.letter.group, each.source].append(each)
+        requests[each.letter.group, each.source, record.has(each)].append(each)
     done, problems = [], []
-    for own in requests.values():
+    for (_, _, is_again), own in requests.items():
         for some in batched(own, RETRIES_ASKED_MAX, strict=False):
-            receipt = _ask(arguments, some)
+            receipt = _ask(arguments, some, is_again=is_again)
             for each in some:
                 if reason := receipt.refused.get(each.header.content_id):
                     problems.append(f"{each.id[:ID_CHARS]} stays a dead letter: {reason}")
-                else:
+                elif not record.is_retrying(each):
                     done.append(each.id)
             if receipt.doubt and receipt.doubt not in problems:
                 problems.append(receipt.doubt)
     return list(dict.fromkeys(done)), problems
 
 
-def _ask(arguments: argparse.Namespace, letters: Sequence[PublishedLetter]) -> _Receipt:
+def _ask(arguments: argparse.Namespace, letters: Sequence[PublishedLetter], *, is_again: bool) -> _Receipt:
     """Ask for the retries of some letters, which have one group and one topic."""
     group = letters[0].letter.group
     body = {
@@ -125,6 +125,7 @@ def _ask(arguments: argparse.Namespace, letters: Sequence[PublishedLetter]) -> _
         "group": group,
         "deadLetters": letters[0].source,
         "letterIds": [each.header.content_id.hex() for each in letters],
+        "again": is_again,
         "trust": arguments.trust,
     }
     call = Call(

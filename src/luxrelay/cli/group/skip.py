@@ -17,7 +17,7 @@ def skip(arguments: argparse.Namespace) -> int:
     gone = without_letter(arguments, letters, record)
     # Only who names a letter cancels its retry: `retry ID` and then `skip --all` keeps that one.
     chosen = [each for each in dead if not record.is_retrying(each)] if arguments.all else []
-    parked = list(gone) if arguments.all else []
+    parked = [x for x in gone if x.letter_id not in record.retrying] if arguments.all else []
     if key := arguments.record_key:
         chosen = [each for each in dead if each.letter.key == key]
         parked = [each for each in gone if each.key_hash == key_hash(key)]

@@ -119,7 +119,6 @@ def without_letter(
         each
         for each in record.parking.values()
         if each.letter_id not in stored
-        and each.letter_id not in record.retrying
         and each.topic == arguments.topic
         and arguments.group in {None, each.group}
     ]

@@ -126,8 +126,8 @@ class GroupRoutes:
                 summary="Have a group run the jobs of dead letters again",
                 sentence="Name the letters by their own content ids. The retries are safe if "
                 "relays is at least relaysNeeded, and obstacle is empty; otherwise repeat the "
-                "request. trust names former relays whose letters count. An end user's token is "
-                "refused.",
+                "request. A letter that was retried or skipped before runs only with again. trust "
+                "names former relays whose letters count. An end user's token is refused.",
                 bodies={JSON_TYPE: ref("GroupRetry")},
                 answers={200: HttpAnswer("They are saved here.", {JSON_TYPE: ref("RetryReceipt")})}
                 | problem_answers(404, 409, 415),
@@ -218,7 +218,12 @@ class GroupRoutes:
     async def _retry(self, request: HttpRequest) -> Response:
         body = GroupRetry.parse(request.body)
         receipt = await self._relay.groups.retry(
-            request.caller, (body.topic, body.group), body.dead_letters, body.letter_ids, body.trust
+            request.caller,
+            (body.topic, body.group),
+            body.dead_letters,
+            body.letter_ids,
+            again=body.again,
+            trusted=body.trust,
         )
         refused = [{"letterId": to_hex(x), "reason": why} for x, why in receipt.refused.items()]
         return as_json(

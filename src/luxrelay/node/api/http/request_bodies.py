@@ -236,6 +236,7 @@ class GroupRetry(RequestBody):
     group: str = json_field(matching(GROUP_NAME, "the name of a group"))
     dead_letters: str = json_field(TOPIC)
     letter_ids: Sequence[ContentId] = json_field(array(hex_string(HASH_BYTES), RETRIES_ASKED_MAX))
+    again: bool = json_field(BOOLEAN, False)
     trust: Sequence[str] = json_field(array(string(_PEER_ID_CHARS_MAX), _TRUSTED_MAX), ())
 
 
