@@ -16,15 +16,15 @@ def originals_after(header, envelope, index=None):
     return *envelope.originals, *texts
 
 
-def retry_of(message):
-    """Return the blob that runs the job of a dead letter again."""
+def retry_of(message, *cluster):
+    """Return the blob that runs the job of a dead letter again; ``cluster`` has further names."""
     letter = DeadLetter.decode(message.payload)
     sent = unwrap(letter.envelope)[0] or MessageEnvelope()
     envelope = replace(
         sent,
         retry=True,
         groups=(letter.group,),
-        cluster=(peer_text(message.header.sender_pub_key[1:]),),
+        cluster=(peer_text(message.header.sender_pub_key[1:]), *cluster),
         originals=originals_after(MsgHeader.decode(letter.header.encode()), sent, letter.index),
         letters=(message.header.content_id.hex(),) * bool(letter.key),
     )

@@ -8,6 +8,7 @@ import pyarrow.parquet as pq
 import pytest
 from bare_relay import KEY, SIGNED_MS, bare_relay, header_of, lane_of
 from lying_sync_port import LIES, LyingSyncPort
+from old_retries import originals_after
 from planned_stream import PlannedStream
 
 from luxrelay import DeadLetter
@@ -18,7 +19,6 @@ from luxrelay.bus import NamespaceId, SigningKey, topic_namespace
 from luxrelay.bus.erasure.erase_keys import RetiredKey
 from luxrelay.bus.erasure.orders import Order, OrderScope
 from luxrelay.bus.records.envelope import MessageEnvelope, wrap
-from old_retries import originals_after
 from luxrelay.errors import ArchiveArgumentError, ArchiveError
 
 ROOM, PURGED = "/chat/1/room", "/chat/1/purged"

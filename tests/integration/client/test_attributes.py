@@ -25,7 +25,7 @@ from luxrelay import (
 )
 from luxrelay.bus import Code, topic_namespace
 from luxrelay.bus.constants import MAX_BLOB_BYTES
-from luxrelay.bus.records.envelope import MARKER, MessageEnvelope, unwrap, wrap
+from luxrelay.bus.records.envelope import MARKER, MessageEnvelope, wrap
 from luxrelay.cli.main import main
 from luxrelay.client import PublisherConfig
 from luxrelay.errors import ClientArgumentError, PublishError

@@ -5,8 +5,8 @@ import shutil
 import time
 
 import pytest
-from old_retries import retry_of
 from forked import run_command
+from old_retries import retry_of
 
 from luxrelay import Client
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
@@ -141,7 +141,9 @@ def test_a_leaked_key_is_retired(relays, tmp_path, eventually):
 
 
 @pytest.mark.long
-def test_a_retry_of_the_last_release_goes_with_its_sender_and_an_unmarked_copy_is_named(relays, eventually):
+def test_a_retry_of_the_last_release_goes_with_its_sender_and_an_unmarked_copy_is_named(
+    relays, eventually
+):
     relays.start(1, 2)
     with Client(relays.relay(1), replicas=2) as customer, Client(relays.relay(1)) as worker:
         job = customer.publish(JOBS, SECRET).content_id.hex()

@@ -125,7 +125,8 @@ def test_a_relay_that_was_away_learns_what_was_retried(relays, eventually, capsy
     with Client(connect(relays.at(1).gateway, relays.token)) as client:
         client.subscribe(TOPIC, group=GROUP).receive(WAIT_S).reject()
     eventually(lambda: run(1, "dead-letters"))
-    assert len(run(1, "retry", "--all", "--key", str(relays.folder / "sender.pem"))["retried"]) == 1
+    assert main(["group", "retry", TOPIC, "--all", "--gateway", relays.at(1).gateway]) == 1
+    assert relays.work(1, 1) == ["job"]
     relays.start(2)
     eventually(lambda: [each["state"] for each in run(2, "dead-letters")] == ["retried"])
 

@@ -5,9 +5,9 @@ from itertools import count
 from random import Random
 
 import pytest
-from old_retries import retry_of
 from forked import run_command
 from mixed_traffic import SIZES
+from old_retries import retry_of
 from partner_lies import frame, new_sender, now_ms, send_every_way, signed
 from tests.history.firms import Firms, allowing
 from tests.history.relays import wait_for

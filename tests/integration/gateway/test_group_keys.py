@@ -129,7 +129,7 @@ def test_a_retry_of_the_last_release_that_was_published_twice_runs_once(shop, ev
     with worker(shop) as jobs:
         park(shop, jobs, eventually)
         (letter,) = shop.client.history(DEAD)
-        shop.relay.publish(retry_of(letter), retry_of(letter))
+        shop.relay.publish(*[retry_of(letter, str(shop.relay.status().created_ms))] * 2)
         assert has_nothing_else(shop, jobs)
         shop.post("/v1/retries", topic=DEAD, contentIds=[letter.header.content_id.hex()])
         assert finish(jobs, 2) == ["a0", "a1"]

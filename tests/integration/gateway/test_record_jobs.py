@@ -2,6 +2,7 @@
 
 import pytest
 from group_files import read_group
+from old_retries import originals_after
 
 from luxrelay import DeadLetter, Group
 from luxrelay.bus import MsgHeader
@@ -10,7 +11,6 @@ from luxrelay.bus.records import leaves
 from luxrelay.bus.records.envelope import MessageEnvelope, wrap
 from luxrelay.bus.records.excerpt import sign_pack
 from luxrelay.bus.records.pack import encode_attributes, pack, record_id
-from luxrelay.bus.records.retry import originals_after
 from luxrelay.errors import ClientRemoteError
 from luxrelay.node.core.groups.jobs import census
 from luxrelay.node.core.groups.losses import pack_sizes

@@ -3,7 +3,7 @@
 import json
 import random
 from dataclasses import replace
-from itertools import count
+from itertools import count, product
 
 import pytest
 from old_retries import retry_of
@@ -92,11 +92,17 @@ class Shop:
         n, done = str(next(_ENDS)), []
         self.client.publish(TOPIC, "end", attributes={"n": n})
         with self.client.subscribe(TOPIC, group=group) as jobs:
-            while True:
-                (job := jobs.receive(WAIT_S)).ack(wait=True)
-                if job.attributes.get("n") == n:
-                    return done
+            has_end = False
+            while not has_end or self._lag_of(group):
+                if (job := jobs.receive(0.1 if has_end else WAIT_S)) is None and has_end:
+                    continue  # a retry may still be on its way from the store
+                job.ack(wait=True)
+                has_end |= job.attributes.get("n") == n
                 done += [(job.text, job.id, dict(job.attributes))] * (job.text != "end")
+        return done
+
+    def _lag_of(self, group):
+        return self.relay.stand.relay.groups.runners[TOPIC, group].status().lag
 
 
 _ENDS = count()
@@ -164,8 +170,13 @@ def signed(job):
     return job.payload, job.header.encode(), job.header.content_id, job.index, job.key
 
 
-@pytest.mark.parametrize("kind", ["plain", "records", "large"])
-@pytest.mark.parametrize("ordered", [False, True, "key"])
+@pytest.mark.parametrize(
+    ("ordered", "kind"),
+    [
+        *product([False, True, "key"], ["plain", "records"]),
+        pytest.param("key", "large", marks=pytest.mark.slow),
+    ],
+)
 def test_the_original_runs_again_also_after_a_second_failure(shop, eventually, ordered, kind):
     texts = send_jobs(shop, kind)
     with shop.worker(ordered) as jobs:
@@ -188,7 +199,7 @@ def test_the_original_runs_again_also_after_a_second_failure(shop, eventually, o
     assert len(shop.client.history(TOPIC)) == len(texts) + 1
 
 
-@pytest.mark.parametrize("kind", ["records", "large"])
+@pytest.mark.parametrize("kind", ["records", pytest.param("large", marks=pytest.mark.slow)])
 def test_letters_wait_for_their_retries_when_they_and_the_originals_expire(shop, eventually, kind):
     texts = send_jobs(shop, kind)
     with shop.worker() as jobs:
@@ -196,7 +207,7 @@ def test_letters_wait_for_their_retries_when_they_and_the_originals_expire(shop,
     assert shop.retry("--all") == 3
     store = shop.relay.stand.store
     later_ms = now_ms() + 2 * store.config.cold_store_ttl_ms
-    eventually(lambda: store._ledger.needed)
+    eventually(lambda: store.config.needed_letters)
     store.expire(later_ms)
     assert not shop.client.history(TOPIC).messages
     with shop.worker() as jobs:
@@ -275,7 +286,7 @@ def test_a_retry_that_is_cancelled_leaves_the_key_in_order(shop, eventually, mon
 
 @pytest.mark.parametrize("is_loaded", [False, True])
 @pytest.mark.parametrize("how", ["erased", "deleted", "shortened"])
-def test_a_job_that_is_deleted_does_not_run_but_one_that_has_expired_does(
+def test_a_deleted_job_does_not_run_but_an_expired_one_does(
     shop, eventually, how, is_loaded
 ):
     (sent,) = shop.relay.publish(b"order")
@@ -327,19 +338,21 @@ def test_only_a_relays_letter_of_this_group_with_a_signed_job_is_run(shop):
     assert shop.drain("billing") == shop.drain("mail") == []
 
 
-def test_a_record_without_a_proof_runs_only_from_its_stored_pack(shop):
-    (sent,) = shop.relay.publish(new_pack(([b"0", b"1"], None)))
+def test_a_record_without_a_proof_runs_only_from_its_stored_pack(shop, eventually):
+    shop.relay.publish(new_pack(([b"0", b"1"], None)))
     with shop.worker() as jobs:
         shop.reject(one(jobs), one(jobs))
         first, second = sorted(shop.run("dead-letters"), key=lambda each: each["index"])
         assert (first["proven"], shop.retry(first["id"])) == (False, 1)
         (job := one(jobs)).ack(wait=True)
         assert job.text == "0"
-    sent_ms = MsgHeader.decode(sent.header).timestamp
-    cut_offs = {topic_namespace(TOPIC): CutOff(sent_ms)}
-    take_cut_offs(shop.relay.stand.store.config, CutOffs(sent_ms, lambda x: cut_offs.get(x, CutOff())))
+    store = shop.relay.stand.store
+    assert shop.retry(second["id"]) == 1
+    eventually(lambda: store.config.needed_letters)
+    store.expire(now_ms() + 2 * store.config.cold_store_ttl_ms)
     assert shop.retry(second["id"], code=1) == 0
     assert "no proof" in shop.warnings
+    assert shop.drain("billing") == []
 
 
 def test_an_end_user_can_neither_retry_nor_skip(shop):
@@ -370,7 +383,7 @@ def test_a_stored_retry_runs_only_in_its_group_and_cluster_and_can_be_retried(sh
     (original,) = shop.relay.publish(b"order")
     shop.fail("billing")
     (letter,) = shop.client.history(DEAD)
-    shop.relay.publish(blob := retry_of(letter))
+    shop.relay.publish(blob := retry_of(letter, str(shop.relay.status().created_ms)))
     shop.run("skip", "--all")
     shop.fail("billing")
     assert shop.retry("--all") == 1

@@ -117,7 +117,9 @@ def _ask_for_all(
     return list(dict.fromkeys(done)), problems
 
 
-def _ask(arguments: argparse.Namespace, letters: Sequence[PublishedLetter], *, is_again: bool) -> _Receipt:
+def _ask(
+    arguments: argparse.Namespace, letters: Sequence[PublishedLetter], *, is_again: bool
+) -> _Receipt:
     """Ask for the retries of some letters, which have one group and one topic."""
     group = letters[0].letter.group
     body = {

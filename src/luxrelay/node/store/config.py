@@ -206,6 +206,8 @@ class RelayStoreConfig:
     """The topics that a pattern carries, by a name for those that share their part of the lanes."""
     cut_offs: CutOffs = field(default=CutOffs(), compare=False)
     """What an operator has deleted; `TopicChanges.cut` replaces them in an open store."""
+    needed_letters: Mapping[NamespaceId, int] = field(default_factory=dict, compare=False)
+    """The sequence from which each lane of dead letters stays past its expiry, for retries."""
     closed_network: bool = False
     """Only known relays send copies. These are stored beyond a limit that refuses, and the last of
     the room and of the lanes is kept for small senders and topics; see `room`."""
@@ -434,6 +436,11 @@ def take_cut_offs(config: RelayStoreConfig, cut_offs: CutOffs) -> None:
     object.__setattr__(config, "cut_offs", cut_offs)
 
 
+def keep_letters(config: RelayStoreConfig, firsts: Mapping[NamespaceId, int]) -> None:
+    """Change `RelayStoreConfig.needed_letters` in place."""
+    object.__setattr__(config, "needed_letters", firsts)
+
+
 def with_names(
     config: RelayStoreConfig, names: Callable[[], Mapping[NamespaceId, str]]
 ) -> tuple[RelayStoreConfig, RuledTopics]:
@@ -490,6 +497,7 @@ _NO_BOUNDS: Final = frozenset(
         "topic_choices",
         "topic_families",
         "cut_offs",
+        "needed_letters",
         "closed_network",
     }
 )

@@ -102,8 +102,6 @@ class Ledger:
         self.deletions = Deletions(config)
         self.runs = RunTable(slices.database, config)
         self.holds = Holds()
-        self.needed: Mapping[NamespaceId, int] = {}
-        """In each lane of dead letters, the first sequence that a retry still needs."""
         self.held = 0
         """The number of expired messages that wait for the archive."""
         self.holding: set[NamespaceId] = set()
@@ -220,7 +218,7 @@ class Ledger:
     def kept_after(self, state: NamespaceState) -> int | None:
         """Return the sequence above which expired messages wait for the archive or for a retry."""
         watermark = self.watermark(state)
-        if (first := self.needed.get(state.namespace_id)) is None:
+        if (first := self._config.needed_letters.get(state.namespace_id)) is None:
             return watermark
         return first - 1 if watermark is None else min(watermark, first - 1)
 
@@ -348,7 +346,7 @@ class Ledger:
         key = "the topic's quota_bytes" if is_quota else "store.max_storage_bytes"
         return (
             f"the room for its dead letters is full: they take {quotas.size_bytes(account):,} "
-            f"bytes; put them back with `luxrelay group retry`, erase them, or raise {key}"
+            f"bytes; run them with `luxrelay group retry`, erase them, or raise {key}"
         )
 
     def name_relays(self, keys: frozenset[bytes]) -> None:

@@ -22,6 +22,7 @@ NO_BOUNDS = {
     "topic_choices",
     "topic_families",
     "cut_offs",
+    "needed_letters",
     "closed_network",
 }
 

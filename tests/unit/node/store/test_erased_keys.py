@@ -4,6 +4,7 @@ from dataclasses import replace
 from random import Random
 
 import pytest
+from old_retries import originals_after
 
 from luxrelay.bus import SigningKey, lane
 from luxrelay.bus.erasure import listing
@@ -17,7 +18,6 @@ from luxrelay.bus.records.excerpt import Excerpt, sign_pack
 from luxrelay.bus.records.fields import encode_fields
 from luxrelay.bus.records.pack import new_pack
 from luxrelay.bus.records.record import records_of
-from old_retries import originals_after
 from luxrelay.node.store import PutOutcome
 
 from .test_erased_records import SEED, store, stored

@@ -9,12 +9,12 @@ from pathlib import Path
 from random import Random
 
 import pytest
+from old_retries import originals_after
 
 from luxrelay.bus import lane, topic_namespace
 from luxrelay.bus.erasure.orders import Order, OrderScope
 from luxrelay.bus.records.dead_letter import DeadLetter
 from luxrelay.bus.records.envelope import MessageEnvelope, unwrap, wrap
-from old_retries import originals_after
 from luxrelay.errors import StoreError
 from luxrelay.node.store import NamespaceQuery, PutOutcome, layout
 from luxrelay.node.store.erasure.letters import LetterIndex

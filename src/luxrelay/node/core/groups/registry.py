@@ -533,6 +533,8 @@ class Groups:
         key: GroupKey,
         letters: str,
         ids: Sequence[ContentId],
+        *,
+        again: bool = False,
         trusted: Collection[str] = (),
     ) -> RetryReceipt:
         """Have a group run the jobs of some of its dead letters again.
@@ -542,6 +544,7 @@ class Groups:
             key: The group.
             letters: The topic of the letters.
             ids: Their content ids.
+            again: Also run those that were retried or skipped before.
             trusted: The ids of former relays, whose letters count too.
 
         Raises:
@@ -557,7 +560,7 @@ class Groups:
         own = peer_text(self._parts.identity.public_field[1:])
         runner = self._find(*key)
         signers = {own, *self._parts.replicas.relays, *trusted}
-        refused = await runner.retries.ask(topic_namespace(letters), ids, signers)
+        refused = await runner.retries.ask(topic_namespace(letters), ids, signers, again=again)
         rows = runner.retries.rows
         runner.step()
         await runner.saver.save()

@@ -100,7 +100,7 @@ def _messages_of(parts: RelayParts, letter_id: ContentId, now_ms: int) -> list[S
     if line is not None and line.part == 2:
         last = found[0].header
         before = [(last.seq - 1, last.seq - 1)]
-        halves = messages_in(parts.store, last.namespace_id, before, now_ms)
+        halves = messages_in(parts.store, last.namespace_id, before, now_ms or 1)
         own = [each for each in halves if each.header.sender_pub_key == last.sender_pub_key]
         found = own[:1] + found if own else []
     return found if all(each.blob is not None for each in found) else []

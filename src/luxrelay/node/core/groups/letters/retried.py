@@ -21,10 +21,11 @@ from luxrelay.bus.seq_ranges import minus, union, within
 from luxrelay.errors import GatewayError
 from luxrelay.node.core.groups.lanes.reading import heads_of, messages_in
 from luxrelay.node.core.groups.storage.folder import write_retried
-from luxrelay.node.core.groups.values import RetriedRange
+from luxrelay.node.core.groups.values import RetriedRange, Retry, Slot
 from luxrelay.node.core.limits.threads import in_thread
 from luxrelay.node.core.parts import RelayParts
 from luxrelay.node.store import RelayStore
+from luxrelay.node.store.config import keep_letters
 
 RANGES_MAX: Final = 65_536
 """Beyond so many, the oldest letters count as not retried."""
@@ -39,6 +40,18 @@ class RetriedLetters:
         self._index: tuple[object, list[RetriedRange]] = self.runs, []
         """The sorted form of a value of ``runs``."""
         self._saving = trio.Lock()
+        self._needed: dict[object, dict[NamespaceId, int]] = {}
+        """For each group with retries, the first sequence that it needs of each lane."""
+
+    def keep(self, group: object, pending: Iterable[Retry]) -> None:
+        """Have the store keep the letters of a group's pending retries, also past their expiry."""
+        own = _firsts((each.lane, each.first) for each in pending)
+        if not (self._needed.pop(group, None) or own):
+            return
+        if own:
+            self._needed[group] = own
+        slots = (slot for each in self._needed.values() for slot in each.items())
+        keep_letters(self._parts.store.config, _firsts(slots))
 
     async def add(self, runs: Iterable[RetriedRange]) -> frozenset[RetriedRange]:
         """Remember runs, durably, and return the new ones; raises `GatewayError` for the disk."""
@@ -107,6 +120,13 @@ class RetriedLetters:
         )
         write_retried(self._parts.groups_folder, kept)
         return frozenset(kept)
+
+
+def _firsts(slots: Iterable[Slot]) -> dict[NamespaceId, int]:
+    firsts: dict[NamespaceId, int] = {}
+    for lane, seq in slots:
+        firsts[lane] = min(seq, firsts.get(lane, seq))
+    return firsts
 
 
 def _covers(wide: RetriedRange, narrow: RetriedRange) -> bool:

@@ -1,7 +1,6 @@
 """`RetryDriver`: connects a group's retries to the store, its file and its peers."""
 
 from collections.abc import Callable, Collection, Container, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -24,8 +23,8 @@ from luxrelay.node.core.parts import RelayParts
 
 _MISSING_MS: Final = 1000
 """How long a retry waits before the store is asked again for a letter that has not come yet."""
-_RECORD_S: Final = 0.1
-"""The pause after recording retried letters; each time writes the whole record."""
+_RECORD_S: Final = 0.2
+"""How long the ends of retries are collected, since recording them writes the whole record."""
 
 
 class RetryDriver:
@@ -82,9 +81,18 @@ class RetryDriver:
     # The operator.
 
     async def ask(
-        self, letters: NamespaceId, ids: Sequence[ContentId], signers: Container[str]
+        self,
+        letters: NamespaceId,
+        ids: Sequence[ContentId],
+        signers: Container[str],
+        *,
+        again: bool,
     ) -> dict[ContentId, str]:
-        """Add retries, which the caller has to save; return why some letters were refused."""
+        """Add retries, which the caller has to save; return why some letters were refused.
+
+        Without ``again``, a letter that is settled by now is passed over, as a second command may
+        have listed it while its retry was running.
+        """
         check = partial(original_in, self._parts, self._record(), letters, signers=signers)
 
         def rows_of() -> list[Retry | Refusal]:
@@ -96,8 +104,7 @@ class RetryDriver:
                 refused[letter_id] = found.reason
             elif len(self.rows) >= PENDING_MAX and self.rows.of_letter(letter_id) is None:
                 refused[letter_id] = f"{PENDING_MAX:,} retries of the group have to run first"
-            else:
-                is_again = self._is_settled(found)
+            elif not (is_again := self._is_settled(found)) or again:
                 self.rows.ask(found._replace(asked_ms=self._parts.clock_ms(), is_again=is_again))
         return refused
 
@@ -111,7 +118,7 @@ class RetryDriver:
         """Return whether a letter has been skipped, or retried to the end."""
         if (park := self._state.parks.of_letter(retry.letter_id.hex())) is not None:
             return bool(park.released_ms)
-        return self._retried.has(retry.letter)
+        return retry.letter_id in self._unrecorded or self._retried.has(retry.letter)
 
     # Each step of the group.
 
@@ -131,15 +138,15 @@ class RetryDriver:
                 retry.letters, [retry.letter_id], self._parts.clock_ms(), is_skipped=True
             )
             self._unrecorded[retry.letter_id] = retry
-            self._due.set()
         rows.newly_done.clear()
 
     def after_dispatch(self) -> None:
         """Have what has changed saved and sent."""
         rows = self.rows
-        if rows.version and self._told != (rows, rows.version):
+        if self._told != (rows, rows.version):
             self._told = rows, rows.version
             self._save()
+            self._due.set()
             self._peers.changed(self._record(), (), ())
 
     def wake_at(self) -> float | None:
@@ -212,18 +219,27 @@ class RetryDriver:
             self._warnings.warn("a retry cannot run", why=found.reason)
 
     async def run(self) -> None:
-        """Record the letters whose retries are done, until cancelled."""
-        while True:
-            await self._due.wait()
-            self._due = trio.Event()
-            done = list(self._unrecorded.values())
-            with suppress(GatewayError):  # the group's own saves report a disk that refuses
-                await self._peers.add_retried([each.letter for each in done])
-                for each in done:
-                    del self._unrecorded[each.letter_id]
-            if self._unrecorded:
-                self._due.set()
-            await trio.sleep(_RECORD_S)
+        """Keep the letters of pending retries, and record those that are done, until cancelled."""
+        try:
+            while True:
+                self._due = trio.Event()
+                self._retried.keep(self, self.rows.pending())
+                await self._record_done()
+                await self._due.wait()
+                await trio.sleep(_RECORD_S)
+        finally:
+            self._retried.keep(self, ())
+
+    async def _record_done(self) -> None:
+        if not (done := list(self._unrecorded.values())):
+            return
+        try:
+            await self._peers.add_retried([each.letter for each in done])
+        except GatewayError:  # the group's own saves report a disk that refuses
+            self._due.set()
+            return
+        for each in done:
+            del self._unrecorded[each.letter_id]
 
     def to_save(self, group: SavedGroup, *, whole: bool) -> SavedGroup:
         """Return a state with what is to be saved of the retries."""
