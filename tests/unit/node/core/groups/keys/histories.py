@@ -13,6 +13,15 @@ from luxrelay.node.store import RelayStore
 
 from .history import History, OutageHistory
 from .relays import EPOCH_MS
+from .retry_history import RetryHistory
+
+RETRY_SEEDS = range(1000, 10**9, 3)
+
+
+def _kind_of(seed):
+    if seed in RETRY_SEEDS:
+        return RetryHistory
+    return OutageHistory if seed % 7 == 6 else History
 
 
 def failures(seeds):
@@ -23,7 +32,7 @@ def failures(seeds):
         stores = [stack.enter_context(closing(each)) for each in opened]
         for seed in seeds:
             (own := folder / str(seed)).mkdir()
-            history = (OutageHistory if seed % 7 == 6 else History)(seed, stores, own)
+            history = _kind_of(seed)(seed, stores, own)
             try:
                 history.run()
             except Exception as error:  # noqa: BLE001  also a crash of the group is a failure

@@ -1,11 +1,16 @@
 """Samples of the histories; `make nightly PART=model-keys` runs 10,000."""
 
 import pytest
-from tests.unit.node.core.groups.keys.histories import first_failure
+from tests.unit.node.core.groups.keys.histories import RETRY_SEEDS, first_failure
 
 
 def test_a_few_histories_keep_the_laws():
     assert not first_failure(range(8))
+
+
+@pytest.mark.parametrize("count", [3, pytest.param(100, marks=pytest.mark.long)])
+def test_histories_with_retries_keep_the_laws(count):
+    assert not first_failure(RETRY_SEEDS[:count])
 
 
 @pytest.mark.long
