@@ -5,7 +5,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 
 import { logEvent } from "../dist/events.js";
 import { Client } from "../dist/node.js";
-import { a, b, direct, eventually, frameOf, keyNumber, Network, numbered, put, signed, signedPack, take, topicOf } from "./support.js";
+import { a, b, direct, eventually, frameOf, keyNumber, Network, numbered, put, signed, signedPack, topicOf } from "./support.js";
 
 /** Publishes jobs, and joins their group through a network that the test controls. */
 async function joined(t, count, options = {}, network = new Network()) {
@@ -22,6 +22,12 @@ async function joined(t, count, options = {}, network = new Network()) {
     await eventually(() => events.some(({ type }) => type === "reconnected"));
   };
   return { client, member, events, sent, reconnect, network };
+}
+
+async function received(subscriber, count) {
+  const messages = [];
+  while (messages.length < count) messages.push(await subscriber.receive());
+  return messages;
 }
 
 const shown = ({ text, attempt }) => `${text}/${attempt}`;
@@ -45,10 +51,10 @@ test("only the job without progress times out, and its late failure is ignored",
 test("the retries of records run from their dead letters, and write nothing to the topic", async (t) => {
   const { client, member } = await joined(t, 0, { maxInFlight: 3 });
   await put(a, signedPack(t, keyNumber(7), 1, numbered(3)));
-  const jobs = await take(member, 3);
+  const jobs = await received(member, 3);
   await Promise.all([jobs[0].reject(), jobs[1].ack(), jobs[2].reject()]);
   const deadLetters = `${topicOf(t)}/dead-letters`;
-  const letters = await take(await client.subscribe(deadLetters), 2);
+  const letters = await received(await client.subscribe(deadLetters), 2);
 
   const letterIds = letters.map(({ header }) => header.contentId);
   const answer = await fetch(`${a.url}/v1/groups/retry`, {
@@ -57,7 +63,7 @@ test("the retries of records run from their dead letters, and write nothing to t
     body: JSON.stringify({ topic: topicOf(t), group: "g", deadLetters, letterIds }),
   });
   assert.deepEqual((await answer.json()).refused, []);
-  const again = await take(member, 2);
+  const again = await received(member, 2);
   await Promise.all(again.map((job) => job.ack()));
 
   assert.deepEqual(again.map(shown), ["message 1/2", "message 3/2"]);
