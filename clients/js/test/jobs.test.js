@@ -5,7 +5,20 @@ import { setTimeout as sleep } from "node:timers/promises";
 
 import { logEvent } from "../dist/events.js";
 import { Client } from "../dist/node.js";
-import { a, b, direct, eventually, frameOf, keyNumber, Network, numbered, put, signed, signedPack, topicOf } from "./support.js";
+import {
+  a,
+  b,
+  direct,
+  eventually,
+  frameOf,
+  keyNumber,
+  Network,
+  numbered,
+  put,
+  signed,
+  signedPack,
+  topicOf,
+} from "./support.js";
 
 /** Publishes jobs, and joins their group through a network that the test controls. */
 async function joined(t, count, options = {}, network = new Network()) {
