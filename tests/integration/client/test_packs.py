@@ -100,7 +100,7 @@ def test_a_record_that_fails_its_program_is_a_dead_letter_and_a_retry_alone(
     eventually(lambda: len(seen.read_text().splitlines()) == 4)
     jobs, ids = zip(*(line.split(" 0x") for line in seen.read_text().splitlines()), strict=True)
     assert jobs == ("a {}", 'bad {"n": "1"}', "c {}", 'bad {"n": "1"}')
-    assert (len(set(ids)), ids[1]) == (4, letter["id"])
+    assert (len(set(ids)), ids[1]) == (3, letter["id"])
 
 
 @pytest.mark.usefixtures("run")
