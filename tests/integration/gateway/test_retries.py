@@ -287,9 +287,7 @@ def test_a_retry_that_is_cancelled_leaves_the_key_in_order(shop, eventually, mon
 
 @pytest.mark.parametrize("is_loaded", [False, True])
 @pytest.mark.parametrize("how", ["erased", "deleted", "shortened"])
-def test_a_deleted_job_does_not_run_but_an_expired_one_does(
-    shop, eventually, how, is_loaded
-):
+def test_a_deleted_job_does_not_run_but_an_expired_one_does(shop, eventually, how, is_loaded):
     (sent,) = shop.relay.publish(b"order")
     header, store = MsgHeader.decode(sent.header), shop.relay.stand.store
     shop.fail("billing")
