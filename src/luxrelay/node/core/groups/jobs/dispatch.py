@@ -10,11 +10,8 @@ Both take a place in its window, and have the same timers. When the job comes, i
 its bare lease. Until then `hold_back` keeps the other jobs of its lane or key from being given out.
 
 *Runs.* Many records that have never been delivered are one job, which shrinks as they are
-acknowledged. Whatever else happens to a record first gives it a job of its own.
-
-*Chains.* In an ordered group, only the first unfinished record of a key is queued. A member that
-runs records in order gets the next ones of that key and pack with it, in one run. If one of these
-comes back, it waits for its turn again and is not queued.
+acknowledged. Whatever else happens to a record first gives it a job of its own. `chains` adds
+later records of the same keys to a run when it is given out.
 
 *Expiry.* A member keeps a job that expires, and may still finish it. No expired job is given out:
 one that times out goes from member to member at once, so a periodic check would never find it free.
@@ -44,7 +41,7 @@ import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from luxrelay.bus import ContentId
 from luxrelay.bus.answers import Gap
@@ -52,6 +49,7 @@ from luxrelay.bus.model.events import Missed
 from luxrelay.bus.model.groups import LEASE_WINDOW_MAX, REPORTED_MAX, Blocked
 from luxrelay.bus.records.index_sets import indexes_of
 from luxrelay.bus.records.pack import INDEX_BYTES
+from luxrelay.node.core.groups.jobs.chains import Chains
 from luxrelay.node.core.groups.jobs.records import (
     BareLease,
     Delivery,
@@ -82,19 +80,6 @@ UNREAD_MAX: Final = 4 * REPORTED_MAX
 their unconfirmed acknowledgements: a full default window, and a tenth of a second's work."""
 
 __all__ = ["Delivery", "Dispatcher", "MemberRecord", "Output"]
-
-
-class Chains(Protocol):
-    """Knows which records of a pack wait for each other."""
-
-    def extend(self, jobs: Sequence[GroupJob], most: int) -> Sequence[GroupJob]:
-        """Return some jobs of a pack, or one run with them and up to ``most`` records behind."""
-
-    def follows(self, job: GroupJob) -> bool:
-        """Return whether an earlier record of a job's chain is unfinished."""
-
-    def hold_again(self, job: GroupJob) -> bool:
-        """Take a job that has come back, unless it may be queued; return whether it was taken."""
 
 
 class Dispatcher:
@@ -382,9 +367,9 @@ class Dispatcher:
         if len(self._named_unread) > UNREAD_MAX:
             self._named_unread.popitem(last=False)
 
-    def was_named(self, pack: GroupJob) -> bool:
-        """Return whether `note_unread` has had a record of a pack, which therefore has no runs."""
-        return pack.content_id[INDEX_BYTES:] in self._named_unread
+    def was_named(self, job: GroupJob) -> bool:
+        """Return whether `note_unread` has had a record of a job's pack, which then has no runs."""
+        return job.message.header.content_id[INDEX_BYTES:] in self._named_unread
 
     # Notices.
 
@@ -727,7 +712,7 @@ class Dispatcher:
                 continue
             jobs: Sequence[GroupJob] = [job]
             taken = places = job.places
-            if chained and job.may_begin_chain:
+            if chained and job.may_begin_chain and not self.was_named(job):
                 jobs = [job, *queue.take_like(job, count - taken)]
                 taken = sum(each.places for each in jobs)
                 jobs = self.chains.extend(jobs, chained)

@@ -25,6 +25,7 @@ from luxrelay.bus.model.groups import REQUEST_LINE, id_of_job
 from luxrelay.bus.records.index_sets import bits_of, indexes_of
 from luxrelay.bus.records.order import message_order
 from luxrelay.bus.seq_ranges import SeqRanges, inside, union
+from luxrelay.node.core.groups.jobs.chains import Chains
 from luxrelay.node.core.groups.jobs.dispatch import Dispatcher
 from luxrelay.node.core.groups.jobs.open_packs import OpenPacks
 from luxrelay.node.core.groups.jobs.records import GroupJob, PackOfJobs, sent_ms
@@ -109,7 +110,9 @@ class OpenJobs(dict[ContentId, GroupJob]):
             withdrawn=self._record_withdrawn,
             epoch_ms=lambda: self.epoch_ms,
         )
-        dispatcher.chains = self.packs
+        dispatcher.chains = Chains(
+            self.key_order.lines, self._record_withdrawn, lambda: self.epoch_ms
+        )
 
     def with_records(self) -> list[GroupJob]:
         """Return its jobs and those of their records; any thread may call it."""

@@ -13,7 +13,7 @@ records has been connected for `BEGUN_WAIT_S`: blocked for ever, its other recor
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from typing import Final
 
 from luxrelay.bus import ContentId
@@ -45,14 +45,6 @@ def records_in(message: StoredMessage) -> int:
 def _repeats_in(pack: PackOfJobs) -> int:
     """Return the records whose ids have run."""
     return bits_of(index for index, record in pack.ids.items() if record.is_finished)
-
-
-def _with_state(pack: PackOfJobs, records: int) -> int:
-    """Return those of some records that have failed, wait or may have a copy."""
-    if not (pack.attempts or pack.states or pack.ids):
-        return 0
-    own = set(indexes_of(records))
-    return bits_of(pack.attempts.keys() & own | pack.states.keys() & own | pack.ids.keys() & own)
 
 
 class OpenPacks:
@@ -369,7 +361,7 @@ class OpenPacks:
         """Offer unmade records, as one run if they need nothing of their own."""
         single, finished = records, 0
         if not self._dispatcher.was_named(pack.job):
-            single &= pack.late | _with_state(pack, records)
+            single &= pack.late | pack.with_state(records)
         for job in pack.make(records & ~single):
             self._offer(job, now)
         has_repeats = False
@@ -398,44 +390,6 @@ class OpenPacks:
             attempts = pack.attempts.pop(index, 0)
             restore_job(job, attempts, pack.states.pop(index, None), now, self._epoch_ms())
         return job
-
-    # Chains.
-
-    def extend(self, jobs: Sequence[GroupJob], most: int) -> Sequence[GroupJob]:
-        """Return some jobs of a pack, or one run with them and up to ``most`` records behind."""
-        pack = jobs[0].pack
-        assert pack is not None
-        if self._dispatcher.was_named(pack.job):
-            return jobs
-        firsts = sum(job.records for job in jobs)
-        barred = pack.late | _with_state(pack, pack.held)
-        if not (behind := self._lines.extend(pack.job, firsts, most, barred)):
-            return jobs
-        for job in jobs:
-            pack.unmake(job)
-        run = pack.make_run(firsts | behind)
-        run.chained_by = "all" if self._dispatcher.settings.ordered else "key"
-        return [run]
-
-    def _others_of(self, job: GroupJob) -> int:
-        if job.pack is None or job.record is None:
-            return 0
-        return self._lines.others_of(job.pack.job, job.record)
-
-    def follows(self, job: GroupJob) -> bool:
-        """Return whether an earlier record of a job's chain is unfinished."""
-        return bool(self._others_of(job) & (job.records - 1))
-
-    def hold_again(self, job: GroupJob) -> bool:
-        """Take a job that has come back, unless it may be queued; return whether it was taken."""
-        if (pack := job.pack) is None or not self._others_of(job):
-            return False
-        save_jobs([job], pack.attempts, pack.states, self._epoch_ms())
-        pack.unmake(job)
-        if job.job_id is not None:
-            self._withdrawn(job)
-        self._lines.hold_again(pack.job, job.records)
-        return True
 
     # The end of records.
 

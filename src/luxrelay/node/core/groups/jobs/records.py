@@ -12,7 +12,7 @@ from luxrelay.bus.answers import Gap
 from luxrelay.bus.constants import HASH_BYTES, MAX_U64
 from luxrelay.bus.model.events import Missed
 from luxrelay.bus.model.groups import Blocked, id_of_job
-from luxrelay.bus.records.index_sets import first_index, indexes_of, lowest
+from luxrelay.bus.records.index_sets import bits_of, first_index, indexes_of, lowest
 from luxrelay.bus.records.pack import INDEX_BYTES
 from luxrelay.bus.records.recent_packs import RecentPacks
 from luxrelay.node.core.groups.values import JobId, LaneKey, SavedJob
@@ -226,6 +226,15 @@ class PackOfJobs:
     def made(self) -> list[GroupJob]:
         """The jobs and the runs of its records; any thread may read it."""
         return [*self.jobs.copy().values(), *self.runs.copy()]
+
+    def with_state(self, records: int) -> int:
+        """Return those of some records that have failed, wait or may have a copy."""
+        if not (self.attempts or self.states or self.ids):
+            return 0
+        own = set(indexes_of(records))
+        return bits_of(
+            self.attempts.keys() & own | self.states.keys() & own | self.ids.keys() & own
+        )
 
     def make_job(self, index: int) -> GroupJob:
         """Return the new job of a record."""

@@ -229,7 +229,7 @@ class KeyOrder:
             return
         # These become due again by `_follow_rows`.
         if self._parks.room < PARKS_MAX or self._opening:
-            message.due -= set(filter(self._is_closed, message.due))
+            message.due = {key for key in message.due if not self._is_closed(key)}
         message.due -= self.rows.before(message.place, message.due)
         if not message.due:
             return
