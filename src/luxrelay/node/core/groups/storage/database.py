@@ -11,24 +11,28 @@ import sqlite3
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
+from luxrelay.base.limits.descriptors import descriptors_max
 from luxrelay.base.os import fs
 from luxrelay.base.os.files import make_folder, sync_folder
 from luxrelay.base.os.system import open_file
 
-OPEN_MAX: Final = 64
-"""The files that a relay keeps open between uses. Each takes two descriptors and `CACHE_KIB`."""
+OPEN_MAX: Final = 512
+"""The files that a relay keeps open between uses; each may take `CACHE_KIB` of memory."""
 CACHE_KIB: Final = 1024
+_DESCRIPTORS_PART: Final = 8
+"""They take at most this part of the process's descriptors, two each."""
 UNSAVED_MAX: Final = 256
 """The changes that are kept while the disk refuses saves; further ones are refused too."""
 _PRAGMAS: Final = (
     "journal_mode = WAL",
     "synchronous = FULL",
     "fullfsync = ON",
-    "wal_autocheckpoint = 512",
-    f"journal_size_limit = {4 * 1024 * 1024}",
+    "wal_autocheckpoint = 256",
+    f"journal_size_limit = {2 * 1024 * 1024}",
     f"cache_size = -{CACHE_KIB}",
     "secure_delete = ON",  # a freed page may have the error text of an erased job
 )
@@ -42,9 +46,10 @@ class DamagedError(OSError):
 
 
 class OpenFiles:
-    """Closes the files of a relay's groups that were used least recently, beyond `OPEN_MAX`."""
+    """Closes the files of a relay's groups that were used least recently, beyond a limit."""
 
     def __init__(self) -> None:
+        self._limit = min(OPEN_MAX, descriptors_max() // (2 * _DESCRIPTORS_PART))
         self._lock = threading.Lock()
         self._open: dict[GroupDatabase, None] = {}
 
@@ -52,7 +57,7 @@ class OpenFiles:
         """Learn that a file is open and in use; blocks."""
         with self._lock:
             self._open.pop(database, None)
-            oldest = list(self._open)[: max(0, len(self._open) + 1 - OPEN_MAX)]
+            oldest = list(islice(self._open, max(0, len(self._open) + 1 - self._limit)))
             self._open[database] = None
         for each in oldest:
             each.disconnect_if_idle()
