@@ -7,6 +7,7 @@ import subprocess
 import sys
 from contextlib import closing, contextmanager
 from dataclasses import replace
+from itertools import product
 from pathlib import Path
 
 import psutil
@@ -133,6 +134,31 @@ def test_a_torn_log_gives_an_earlier_state(file):
     copy = shutil.copytree(file.path.parent, file.path.parent.with_name("copy")) / file.path.name
     os.truncate(log_of(copy), log_of(copy).stat().st_size - 9)
     assert read_group(copy).lanes == {LANE: lane(1)}
+
+
+def test_a_log_of_another_time_than_its_file_hides_no_job(file, tmp_path, monkeypatch):
+    """A backup of a running relay copies them one after the other. The number of rows stays."""
+    monkeypatch.setattr(database, "_LOG_BYTES_MAX", 100_000)
+    file.table.add(rows(1))
+    copies, trusted = [], []
+    for seq in range(2, 16):
+        if seq % 3 == 0:
+            file.table.take([(LANE, *waiting(file))])
+            file.table.add(rows(seq))
+        save(file, lanes={LANE: lane(*waiting(file), rows=1)})
+        copies.append((file.path.read_bytes(), log_of(file.path).read_bytes()))
+
+    for one, other in product(range(len(copies)), repeat=2):
+        (path := tmp_path / f"{one} {other}" / file.path.name).parent.mkdir()
+        path.write_bytes(copies[one][0])
+        log_of(path).write_bytes(copies[other][1])
+        load_folder(path.parent, OpenFiles())  # a start that ends before its first save
+        for found, state in load_folder(path.parent, OpenFiles()).groups:
+            with closing(found.database):
+                if any(each.on_disk.rows for each in state.lanes.values()):
+                    assert waiting(found) == [state.lanes[LANE].checkpoint.seq]
+                    trusted.append((one, other))
+    assert sum(one == other for one, other in trusted) == len(copies)
 
 
 @contextmanager
@@ -262,6 +288,7 @@ def test_the_check_before_a_start_reads_a_file_in_use_and_refuses_a_later_one(fi
 
 FILL = """
 import os, sys
+from itertools import product
 from pathlib import Path
 from group_files import new_file, save
 from luxrelay.node.core.groups.values import JobId, WaitingRow

@@ -3,6 +3,10 @@
 Changes collect in a transaction that only the group's next save commits, so the file always has the
 state of one moment. SQLite rolls that transaction back if the disk refuses a write, although the
 group has long gone on. So the changes are also kept as calls, and are then applied again.
+
+A backup of a running relay may copy the file and its write-ahead log at different times, and SQLite
+would combine any two. So each save writes two numbers into the first page: its own, and that of the
+last save before the log began. The file's own number must lie between them.
 """
 
 import errno
@@ -27,12 +31,16 @@ _DESCRIPTORS_PART: Final = 8
 """They take at most this part of the process's descriptors, two each."""
 UNSAVED_MAX: Final = 256
 """The changes that are kept while the disk refuses saves; further ones are refused too."""
+_LOG_BYTES_MAX: Final = 1024 * 1024
+_NUMBERS: Final = 2**15
+"""The numbers of saves wrap around here, so that two fit into SQLite's ``application_id``."""
+_NUMBERS_AT: Final = 68
+"""The offset of that field in the file."""
 _PRAGMAS: Final = (
     "journal_mode = WAL",
     "synchronous = FULL",
     "fullfsync = ON",
-    "wal_autocheckpoint = 256",
-    f"journal_size_limit = {2 * 1024 * 1024}",
+    "wal_autocheckpoint = 0",  # `GroupDatabase` has to know when a log begins
     f"cache_size = -{CACHE_KIB}",
     "secure_delete = ON",  # a freed page may have the error text of an erased job
 )
@@ -81,6 +89,10 @@ class GroupDatabase:
         self._is_new = False
         self._is_failing = False
         self._is_closed = False
+        self._first_save = 0
+        self._last_save = 0
+        self.is_mixed = False
+        """The log was of another time than the file, so rows may be missing without an error."""
         self.is_lost = False
         """The file is damaged or gone, and only `begin_again` helps."""
 
@@ -96,6 +108,7 @@ class GroupDatabase:
             self._unsaved = [create]
             self._is_new |= new_file or self.is_lost
             self.is_lost = False
+            self.is_mixed = False
 
     @contextmanager
     def using(self) -> Iterator[Connection]:
@@ -125,11 +138,21 @@ class GroupDatabase:
             remove_database(self.path)
             os.close(open_file(self.path, os.O_WRONLY | os.O_CREAT))  # for its mode
             sync_folder(self.path.parent)
+        _require_file(self.path)
+        with self.path.open("rb") as file:  # first, since closing it would end SQLite's lock
+            own = int.from_bytes(file.read(_NUMBERS_AT + 4)[_NUMBERS_AT:]) % _NUMBERS
         connection = connect(self.path)
         try:
+            # Until it is known to fit, the log must stay apart from the file.
+            connection.setconfig(sqlite3.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, True)
             # It has to come before the first write, and setting it again would be a write.
             for pragma in ("auto_vacuum = FULL", *_PRAGMAS) if self._is_new else _PRAGMAS:
                 connection.execute("PRAGMA " + pragma)
+            (numbers,) = connection.execute("PRAGMA application_id").fetchone()
+            first, self._last_save = divmod(numbers, _NUMBERS)
+            self._first_save = own
+            self.is_mixed = (own - first) % _NUMBERS > (self._last_save - first) % _NUMBERS
+            connection.setconfig(sqlite3.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, self.is_mixed)
         except BaseException:
             connection.close()
             raise
@@ -153,34 +176,41 @@ class GroupDatabase:
 
     def change[Result](self, change: Change[Result]) -> Result:
         """Apply a change that the next save makes durable; it may be called again until then."""
-        if self._is_failing and len(self._unsaved) >= UNSAVED_MAX:
-            raise OSError(errno.ENOSPC, "the disk refuses its saves", str(self.path))
-        with self.using() as connection:
-            before = connection.total_changes
-            result = change(connection)
-            if connection.total_changes != before:
-                self._unsaved.append(change)
+        with self.lock:
+            if self._is_failing and len(self._unsaved) >= UNSAVED_MAX:
+                raise OSError(errno.ENOSPC, "the disk refuses its saves", str(self.path))
+            with self.using() as connection:
+                before = connection.total_changes
+                result = change(connection)
+                if connection.total_changes != before:
+                    self._unsaved.append(change)
             return result
 
     def save[Result](self, change: Change[Result]) -> Result:
         """Apply a last change, and commit it with all before it, durably."""
-        try:
+        with self.lock:
+            self._is_failing = True
             with self.using() as connection:
                 _require_file(self.path)  # SQLite would go on writing to a deleted one
                 result = change(connection)
+                number = (self._last_save + 1) % _NUMBERS
+                numbers = self._first_save * _NUMBERS + number
+                connection.execute(f"PRAGMA application_id = {numbers}")
                 connection.execute("COMMIT")
-                self._unsaved.clear()
-        except OSError:
-            self._is_failing = True
-            raise
-        self._is_failing = False
-        return result
+            self._last_save = number
+            self._unsaved.clear()
+            self._is_failing = False
+            with suppress(OSError):  # the save is durable in the log, and the next one tries again
+                if Path(f"{self.path}-wal").stat().st_size > _LOG_BYTES_MAX:
+                    self.empty_log()
+            return result
 
     def empty_log(self) -> None:
-        """Remove the earlier contents of all pages from the disk; call it right after `save`."""
+        """Move the log into the file, which drops all earlier pages; nothing may be unsaved."""
         with self.using() as connection:
             connection.execute("ROLLBACK")
             connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+            self._first_save = self._last_save
 
     def disconnect_if_idle(self) -> None:
         """Free the descriptors until the next use, unless the file is in use or has changes."""

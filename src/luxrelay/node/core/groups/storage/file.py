@@ -115,9 +115,9 @@ class GroupFile:
         self.ids.totals = IdTotals(*map(int, totals))
         try:
             self.table.load()
-            # A backup of a running relay may have the log of another time than the file.
             waiting = ((name, x.on_disk.rows) for name, x in saved.lanes.items() if x.on_disk.rows)
-            if all(self.table.count(name) >= count for name, count in waiting):
+            has_rows = all(self.table.count(name) >= count for name, count in waiting)
+            if has_rows and not self.database.is_mixed:
                 return saved
         except DamagedError:
             pass
