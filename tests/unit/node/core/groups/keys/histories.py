@@ -11,16 +11,19 @@ from pathlib import Path
 
 from luxrelay.node.store import RelayStore
 
-from .history import History, OutageHistory
+from .history import History, LateWorkersHistory, OutageHistory
 from .relays import EPOCH_MS
 from .retry_history import RetryHistory
 
 RETRY_SEEDS = range(1000, 10**9, 3)
+LATE_WORKERS_SEEDS = range(1001, 10**9, 9)
 
 
 def _kind_of(seed):
     if seed in RETRY_SEEDS:
         return RetryHistory
+    if seed in LATE_WORKERS_SEEDS:
+        return LateWorkersHistory
     return OutageHistory if seed % 7 == 6 else History
 
 

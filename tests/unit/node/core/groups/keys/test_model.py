@@ -1,7 +1,11 @@
 """Samples of the histories; `make nightly PART=model-keys` runs 10,000."""
 
 import pytest
-from tests.unit.node.core.groups.keys.histories import RETRY_SEEDS, first_failure
+from tests.unit.node.core.groups.keys.histories import (
+    LATE_WORKERS_SEEDS,
+    RETRY_SEEDS,
+    first_failure,
+)
 
 
 def test_a_few_histories_keep_the_laws():
@@ -11,6 +15,11 @@ def test_a_few_histories_keep_the_laws():
 @pytest.mark.parametrize("count", [3, pytest.param(100, marks=pytest.mark.long)])
 def test_histories_with_retries_keep_the_laws(count):
     assert not first_failure(RETRY_SEEDS[:count])
+
+
+@pytest.mark.slow
+def test_a_successor_waits_for_workers_that_return_after_their_relay():
+    assert not first_failure(LATE_WORKERS_SEEDS[:8])
 
 
 @pytest.mark.long
