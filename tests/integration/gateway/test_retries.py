@@ -158,8 +158,8 @@ def send_jobs(shop, kind):
     """Publish three jobs with one key, and return their payloads."""
     if kind == "records":
         with Client(shop.relay.stand.address, shop.token, pack=True) as client:
-            client._send_run(TOPIC, Run(texts := [b"0", b"1", b"2"], [encode_fields(key="a")] * 3))
-        return texts
+            client._send_run(TOPIC, Run([b"0", b"1", b"2"], [encode_fields(key="a")] * 3))
+        return [b"0", b"1", b"2"]
     size = MAX_BLOB_BYTES - 64 if kind == "large" else 8
     texts = [random.Random(1).randbytes(size), b"1", b"2"]
     for text in texts:
