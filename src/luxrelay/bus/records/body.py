@@ -70,9 +70,10 @@ def record_sizes(columns: Columns) -> Iterator[int]:
 def encode_body(columns: Columns, *, compress: bool, pad: bool) -> bytes:
     """Return a body; it is compressed only if that makes it smaller."""
     payloads, cells = columns
-    values = [*payloads, *cells] if cells and any(cells) else payloads
-    table = b"".join([struct.pack(f">{len(values)}I", *map(len, values)), *values])
-    width = 1 if values is payloads else 2
+    width = 2 if cells and any(cells) else 1
+    values = [*payloads, *(cells or ())] if width == 2 else [*payloads]
+    values.insert(0, struct.pack(f">{len(values)}I", *map(len, values)))
+    table = b"".join(values)
     if compress and _PADDING_BYTES_MIN < len(table) <= EXPANDED_BYTES_MAX:
         frame = zstd.compress(table, options=_ZSTD)
         stored_bytes = _padded(len(frame), len(table)) if pad else len(frame)

@@ -78,8 +78,8 @@ def encode_fields(
             is_usual = is_usual and 0 < len(str.encode(id)) <= ID_BYTES_MAX and "\0" not in id
             text = "".join((RECORD_KIND, id, "\0"))
         if key is not None:
-            is_usual = is_usual and len(key) > 0 and "\0" not in key
-            text = "".join((text, key))
+            is_usual = is_usual and key != "" and "\0" not in key
+            text = text + key if type(key) is str else "".join((text, key))
         if attributes is not None:
             is_usual = is_usual and type(attributes) is dict and len(attributes) <= _FEW_ATTRIBUTES
             for name, value in attributes.items() if is_usual else ():

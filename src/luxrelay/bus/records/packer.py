@@ -4,10 +4,9 @@ Only the compression tells how many records fit a pack. So a lane remembers how 
 shrank, aims a little below the limit, and tries again with fewer records if it has missed.
 """
 
-from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Sequence
-from functools import lru_cache, partial
-from itertools import accumulate, groupby, islice, repeat
+from collections.abc import Iterator, Sequence
+from functools import lru_cache
+from itertools import groupby, islice, repeat
 from typing import Final, cast
 
 from luxrelay.bus.constants import MAX_BLOB_BYTES
@@ -29,31 +28,31 @@ _UNTRIED_PACKS: Final = 7
 """After a pack that did not shrink, so many are not compressed."""
 _SAVED_BYTES_MIN: Final = 1024
 """A lone record is worth a second signature if its compression saves this much."""
-_MEASURED_AT_ONCE: Final = 256
+_STEPS: Final = 256, 16, 1
+"""Records that are added at once while a table is filled; a sum costs little for each record."""
 
 
 class _TableSizes:
-    """Measures records only as far as they are cut, because many more may be waiting."""
+    """The sizes of the tables that some records would make."""
 
-    def __init__(
-        self, payloads: Sequence[bytes], cells: Sequence[bytes] | None, sizes: Iterable[int] | None
-    ) -> None:
-        self._later = accumulate(sizes or record_sizes((payloads, cells)))
-        self._ends = [0]
-        self._count = len(payloads)
-        self._row_bytes = LENGTH_BYTES * (2 if cells else 1)
+    def __init__(self, records: Columns, sizes: Sequence[int] | None) -> None:
+        self._sizes = sizes or list(record_sizes(records))
+        self._row_bytes = LENGTH_BYTES * (2 if records[1] else 1)
 
     def size(self, first: int, end: int) -> int:
-        """Return the bytes of a table of some records that are measured."""
-        return self._ends[end] - self._ends[first] + self._row_bytes * (end - first)
+        """Return the bytes of a table of some records."""
+        return sum(self._sizes[first:end]) + self._row_bytes * (end - first)
 
     def end_within(self, first: int, bytes_max: float, count_max: int) -> int:
         """Return the end of the longest table within both limits; it has one record at least."""
-        ends, last = self._ends, min(self._count, first + count_max)
-        while len(ends) <= last and self.size(first, len(ends) - 1) <= max(0, bytes_max):
-            ends += islice(self._later, _MEASURED_AT_ONCE)
-        candidates = range(first + 1, min(last + 1, len(ends)))
-        return first + max(1, bisect_right(candidates, bytes_max, key=partial(self.size, first)))
+        last = min(len(self._sizes), first + count_max)
+        end = first
+        free_bytes = bytes_max
+        for step in _STEPS:
+            while end + step <= last and (size := self.size(end, end + step)) <= free_bytes:
+                end += step
+                free_bytes -= size
+        return max(end, first + 1)
 
 
 class Packer:
@@ -74,7 +73,7 @@ class Packer:
         compress: bool = False,
         delay_ms: int = 0,
         lone_is_plain: bool = True,
-        sizes: Iterable[int] | None = None,
+        sizes: Sequence[int] | None = None,
         keeps_last: bool = False,
     ) -> Iterator[tuple[bytes, int]]:
         """Yield unsigned packs and plain messages in the records' order, each with its count.
@@ -92,7 +91,7 @@ class Packer:
             keeps_last: Leave out the message with the last record, since more may come to fill it.
         """
         if version > 1:
-            table = _TableSizes(payloads, cells, sizes)
+            table = _TableSizes((payloads, cells), sizes)
             found = self._new_packs(
                 (payloads, cells),
                 table,

@@ -37,6 +37,8 @@ class BlockingForm[Inner: AsyncForm]:
     """
 
     def __init__(self, inner: Inner, borrowed: LoopThread | None = None) -> None:
+        # `alias` shares this dict, and CPython then reads attributes fast only from a plain one.
+        self.__dict__ = dict(self.__dict__.items())
         self._borrowed = borrowed
         self._receiver: threading.Thread | None = None
         self._block_pid = 0

@@ -379,8 +379,9 @@ class PublishLane(Activity):
 
     def _add_records(self, run: Run) -> None:
         self._sender.note_sent(len(run), self._runtime.now())
-        self._backlog.add_records(run, self._numbered + 1)
+        first = self._numbered + 1
         self._numbered += len(run)
+        self._backlog.add_records(run, first)
 
     def _collect(self) -> None:
         """Move what application threads have queued to the backlog."""

@@ -87,12 +87,11 @@ class Run:
         return self.payloads[first:end], self.cells[first:end] if self.cells else None
 
     def extend(self, later: Run) -> None:
-        """Append the records of a run with the same delay."""
+        """Append the records of a run with the same delay, which must not be used any more."""
         if later.cells or self.cells:
-            self.cells = self.cells or [b""] * len(self)
-            self.cells += later.cells or [b""] * len(later)
-        self.payloads += later.payloads
-        self.sizes += later.sizes
+            self.cells = _joined(self.cells or [b""] * len(self), later.cells or [b""] * len(later))
+        self.payloads = _joined(self.payloads, later.payloads)
+        self.sizes = _joined(self.sizes, later.sizes)
 
     def take(self, count: int) -> Run:
         """Remove the first records, and return them."""
@@ -106,3 +105,12 @@ class Run:
         del self.payloads[:count], self.sizes[:count]
         if self.cells:
             del self.cells[:count]
+
+
+def _joined[Item](first: list[Item], second: list[Item]) -> list[Item]:
+    """Join two lists in the longer one, since each item that is copied is fetched from memory."""
+    if len(first) < len(second):
+        second[:0] = first
+        return second
+    first += second
+    return first

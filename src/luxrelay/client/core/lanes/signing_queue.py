@@ -98,10 +98,11 @@ class SigningQueue:
         self._has_records |= message.count > 1
 
     def add_records(self, run: Run, number: int) -> None:
-        """Queue records, of which the first has this `QueuedMessage.number`."""
+        """Take over a run, whose first record has this `QueuedMessage.number`."""
         last = self._unsigned[-1] if self._unsigned else None
+        count = len(run)
         size = self.size_of(run)
-        self.records += len(run)
+        self.records += count
         self.size_bytes += size
         self._has_records = True
         if last is None or last.run is None or last.run.delay_ms != run.delay_ms:
@@ -109,7 +110,7 @@ class SigningQueue:
             self._unsigned.append(last)
         else:
             last.run.extend(run)
-        last.count += len(run)
+        last.count += count
         last.size_bytes += size
 
     @property

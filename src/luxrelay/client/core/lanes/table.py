@@ -101,7 +101,7 @@ class PublishLaneTable:
             size = len(payload)
             cell = b""
             if key is not None or job_id is not None or attributes is not None:
-                cell = encode_fields(attributes, job_id, key)
+                cell = encode_fields(attributes, job_id, key, False)
                 size += len(cell)
         except KeyError, TypeError, UnicodeEncodeError, BusArgumentError:
             return False
