@@ -285,6 +285,24 @@ def test_a_retry_that_is_cancelled_leaves_the_key_in_order(shop, eventually, mon
         assert shop.is_idle(jobs)
 
 
+@pytest.mark.parametrize("to", ["earliest", "latest"])
+def test_a_reset_that_cannot_replay_the_original_keeps_its_retry(shop, eventually, to):
+    shop.client.publish(TOPIC, "old", key="a")
+    with shop.worker("key") as jobs:
+        shop.reject(one(jobs))
+    assert shop.retry("--all") == 1
+    store = shop.relay.stand.store
+    eventually(lambda: store.config.needed_letters)
+    store.expire(now_ms() + 2 * store.config.cold_store_ttl_ms)
+    shop.relay.admin("reset", to)
+    shop.client.publish(TOPIC, "new", key="a")
+    with shop.worker("key") as jobs:
+        for text in ["old"] * (to == "earliest") + ["new"]:
+            (job := one(jobs)).ack(wait=True)
+            assert (job.text, job.late) == (text, False)
+    assert shop.relay.status().lag == 0
+
+
 @pytest.mark.parametrize("is_loaded", [False, True])
 @pytest.mark.parametrize("how", ["erased", "deleted", "shortened"])
 def test_a_deleted_job_does_not_run_but_an_expired_one_does(shop, eventually, how, is_loaded):

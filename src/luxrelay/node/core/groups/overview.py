@@ -126,6 +126,8 @@ class GroupOverview:
 
     def has_due_jobs(self, now: float) -> bool:
         """Return whether a job waits for a member; blocks."""
+        if any(x.due_ms <= self._parts.clock_ms() for x in self._state.retries.pending()):
+            return True
         heads = heads_of(self._parts.store, topic_namespace(self._key[0]))
         return self._waiting.census.count(heads, now, self._parts.clock_ms()).oldest is not None
 

@@ -633,7 +633,9 @@ class Groups:
             runner = self._find(topic, name)
             generation = runner.record.generation.after(self._parts.info.get("peerId", ""))
             record = replace(runner.record, latest=False, generation=generation)
-            await runner.reset(record, latest=to != "earliest", start_ms=start_ms)
+            # Peers keep none by themselves, and get these with the reset.
+            kept = () if to == "latest" else await runner.retries.outlasting(start_ms)
+            await runner.reset(record, latest=to != "earliest", start_ms=start_ms, retrying=kept)
         log(logging.INFO, "a group was reset", topic=topic, group=name, to=to)
 
     async def delete(self, topic: str, name: str) -> None:

@@ -9,7 +9,7 @@ from typing import Final
 
 import trio
 
-from luxrelay.bus import NamespaceId, topic_namespace
+from luxrelay.bus import ContentId, NamespaceId, topic_namespace
 from luxrelay.bus.answers import DisplacedLoss, Gap
 from luxrelay.bus.model.events import Missed
 from luxrelay.bus.model.groups import JoinRequest, MemberReport
@@ -758,7 +758,7 @@ class GroupRunner:
             return
         if lag or self.overview.expiring or self.overview.filled_percent:
             await self._work.wait_and_run(partial(self.overview.check_expiring, self.record, lag))
-        matters = lag and not attended
+        matters = (lag or len(self.retries.rows)) and not attended
         waits = matters and await self._work.wait_and_run(has_due_jobs) and not self._members
         self.unattended_since_ms = (self.unattended_since_ms or now_ms) if waits else 0
 
@@ -850,8 +850,15 @@ class GroupRunner:
             await self.saver.save(whole=True)
         self._peers.changed(record, (), ())
 
-    async def reset(self, record: GroupRecord, *, latest: bool, start_ms: int = 0) -> None:
-        """Go on from `reading.starts`, durably."""
+    async def reset(
+        self,
+        record: GroupRecord,
+        *,
+        latest: bool,
+        start_ms: int = 0,
+        retrying: Collection[ContentId] = (),
+    ) -> None:
+        """Go on from `reading.starts`, durably; only the letters in ``retrying`` keep a retry."""
         store, state, now_ms = self._parts.store, self._state, self._parts.clock_ms()
         async with self._reading():
             overflows = self._parts.feed.overflows
@@ -859,7 +866,8 @@ class GroupRunner:
             lanes = await self._work.wait_and_run(partial(starts, start_ms=start_ms))
             await self._waiting.discard()
             state.configure(record.settings, trio.current_time())
-            state.reset(lanes, trio.current_time(), now_ms)
+            with self.retries.kept(retrying):
+                state.reset(lanes, trio.current_time(), now_ms)
             self._store_id, self._search = reading.store_id(store), bool(self._members)
             self.record, self._saved, self._saving = record, lanes, None
             if self._release is not None:

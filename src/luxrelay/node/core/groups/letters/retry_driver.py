@@ -1,13 +1,15 @@
 """`RetryDriver`: connects a group's retries to the store, its file and its peers."""
 
-from collections.abc import Callable, Collection, Container, Sequence
+from collections.abc import Callable, Collection, Container, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from typing import Final
 
 import trio
 
 from luxrelay.bus import ContentId, NamespaceId
+from luxrelay.bus.constants import HASH_BYTES
 from luxrelay.bus.seq_ranges import inside
 from luxrelay.errors import GatewayError
 from luxrelay.node.core.groups.letters.originals import Original, Refusal, original_in
@@ -114,6 +116,31 @@ class RetryDriver:
         self.rows.end(own, is_done=False)
         return bool(own)
 
+    async def outlasting(self, start_ms: int) -> list[ContentId]:
+        """Return the letters of the retries that a reset to a time neither skips nor replays."""
+        asked = [each for each in self.rows.pending() if each.asked_ms >= start_ms]
+        now_ms = self._parts.clock_ms()
+
+        @cache
+        def is_replayed(place: bytes) -> bool:
+            stored, _ = self._parts.store.get_contents([ContentId(place[-HASH_BYTES:])], now_ms)
+            return any(each.header.timestamp >= start_ms for each in stored)
+
+        def find() -> list[ContentId]:
+            return [each.letter_id for each in asked if not is_replayed(each.place)]
+
+        return await self._work.wait_and_run(find) if asked else []
+
+    @contextmanager
+    def kept(self, letter_ids: Collection[ContentId]) -> Iterator[None]:
+        """Carry the retries of some letters, and their parked keys, over a reset of the state."""
+        state = self._state
+        retries = list(filter(None, map(self.rows.of_letter, letter_ids)))
+        parks = list(filter(None, (state.parks.of_letter(x.letter_id.hex()) for x in retries)))
+        yield
+        state.parks.merge(parks)
+        state.retries.merge(retries)
+
     def _is_settled(self, retry: Retry) -> bool:
         """Return whether a letter has been skipped, or retried to the end."""
         if (park := self._state.parks.of_letter(retry.letter_id.hex())) is not None:
@@ -214,6 +241,7 @@ class RetryDriver:
             state.retry_jobs.add(retry, found.message, late=late and not state.is_parked_for(retry))
         elif found.is_missing:
             state.retry_jobs.put_off(retry, self._parts.clock_ms() + _MISSING_MS)
+            self._warnings.warn("a retry waits for its dead letter, which only a peer has")
         else:
             self.rows.end([retry], is_done=False)
             self._warnings.warn("a retry cannot run", why=found.reason)
