@@ -34,6 +34,7 @@ import trio
 from luxrelay import __version__
 from luxrelay.base.limits.descriptors import raise_descriptor_limit
 from luxrelay.base.os.files import PRIVATE_UMASK
+from luxrelay.base.os.memory import share_heap
 from luxrelay.base.os.signals import HEARD, EarlySignals
 from luxrelay.bus import FeePayer, SigningKey
 from luxrelay.bus.crypto import secp256k1
@@ -124,6 +125,7 @@ def run_node(
         LuxRelayError: it cannot start or go on; everything that was started has been stopped.
 
     """
+    share_heap()
     os.umask(PRIVATE_UMASK)  # RocksDB makes its files as the process says
     start_logging(config.name, config.log_level, levels=config.log_levels)
     name_topics([each.content_topic for each in config.namespaces])

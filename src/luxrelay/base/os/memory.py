@@ -2,6 +2,7 @@
 
 import ctypes
 import os
+import platform
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
@@ -14,6 +15,11 @@ _LIMIT_FILES: Final = {"": ("memory.max", "memory.high"), "memory": ("memory.lim
 
 Above ``memory.high`` the kernel throttles a process so heavily that it no longer answers.
 """
+_M_TRIM_THRESHOLD: Final = -1
+_M_MMAP_THRESHOLD: Final = -3
+_M_ARENA_MAX: Final = -8
+_HEAP_OPTIONS: Final = {_M_ARENA_MAX: 1, _M_MMAP_THRESHOLD: 4 << 20, _M_TRIM_THRESHOLD: 128 << 20}
+"""See mallopt(3). The largest message and the blocks of a write buffer are below the first size."""
 
 
 def used_bytes() -> int:
@@ -26,6 +32,18 @@ def used_bytes() -> int:
     except OSError:
         return 0
     return (resident - shared) * os.sysconf("SC_PAGE_SIZE")
+
+
+def share_heap() -> None:
+    """Have all later threads use one C heap, which shrinks mostly by `trim_heap`; only with glibc.
+
+    By default each thread has a heap, and what one has freed is of no use to the others. Pages that
+    go back to the system at once must be zeroed for the next buffer, which costs more than filling
+    it. The GIL already keeps most threads from allocating at the same time.
+    """
+    if platform.libc_ver()[0] == "glibc":
+        for option, value in _HEAP_OPTIONS.items():
+            ctypes.CDLL(None).mallopt(option, value)
 
 
 def trim_heap() -> None:

@@ -4,8 +4,9 @@ The defaults of the store and of readers fit the memory, but connections, groups
 come on top of them. So the relay also measures what it uses, and stops taking publishers' messages
 and further streams before it is killed.
 
-The C library gives each thread a heap of its own, and the store's write buffers pass through all of
-them. What they leave there can exceed the store's caches, so the watch returns it to the system.
+The C library keeps freed memory, and may grow its heap although it has some. So the watch returns
+that to the system before the relay exceeds its earlier peak. Below the peak it is left for the next
+write buffer, since new pages have to be zeroed.
 """
 
 from dataclasses import dataclass
@@ -24,7 +25,7 @@ LOOK_S: Final = 1.0
 WARN_PERCENT: Final = 75
 FULL_PERCENT: Final = 90
 TRIM_BYTES: Final = 16 * MIB
-"""The heap is trimmed whenever the process has grown by this much."""
+"""The heap is trimmed whenever the process exceeds its peak by this much."""
 _REMEDY: Final = (
     "give the relay more memory, or lower store.lanes_max, store.hot_bytes_max or "
     "gateway.subscribers_max and restart it"
@@ -50,8 +51,8 @@ class MemoryWatch:
     def __init__(self, configured_bytes: int) -> None:
         self._configured_bytes = configured_bytes
         self.stats = self._measure()
-        self._least_bytes = self.stats.used_bytes
-        """The least that the process has used since the heap was last trimmed."""
+        self._peak_bytes = self.stats.used_bytes
+        """The most that the process has used with a trimmed heap."""
 
     def _measure(self) -> MemoryStats:
         # The limit is read each time, so that raising it helps without a restart.
@@ -64,12 +65,11 @@ class MemoryWatch:
     def look(self) -> None:
         """Measure, after trimming the heap if it has grown or memory is short; it blocks."""
         stats = self._measure()
-        has_grown = stats.used_bytes >= self._least_bytes + TRIM_BYTES
+        has_grown = stats.used_bytes >= self._peak_bytes + TRIM_BYTES
         if has_grown or 100 * stats.used_bytes >= WARN_PERCENT * stats.limit_bytes:
             memory.trim_heap()
             stats = self._measure()
-            self._least_bytes = stats.used_bytes
-        self._least_bytes = min(self._least_bytes, stats.used_bytes)
+            self._peak_bytes = max(self._peak_bytes, stats.used_bytes)
         self.stats = stats
 
     async def keep(self) -> None:

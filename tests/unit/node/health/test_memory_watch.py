@@ -1,6 +1,8 @@
 """A relay warns before its memory is full, and its default limits follow from that memory."""
 
 import platform
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -82,7 +84,7 @@ def test_it_warns_then_refuses_and_follows_a_raised_limit(monkeypatch, eventuall
     trio.run(main)
 
 
-def test_the_heap_is_trimmed_when_it_has_grown_or_memory_is_short(monkeypatch):
+def test_the_heap_is_trimmed_above_its_peak_or_when_memory_is_short(monkeypatch):
     now = {"live": 200, "freed": 0}
     monkeypatch.setattr(memory, "used_bytes", lambda: sum(now.values()) * MIB)
     monkeypatch.setattr(memory, "limit_bytes", lambda: 400 * MIB)
@@ -94,8 +96,8 @@ def test_the_heap_is_trimmed_when_it_has_grown_or_memory_is_short(monkeypatch):
         watch.look()
         return watch.stats.used_bytes // MIB
 
-    assert [used_with(200, 15), used_with(200, 16), used_with(100, 0)] == [215, 200, 100]
-    assert [used_with(100, 16), used_with(380, 0), used_with(200, 180)] == [100, 380, 200]
+    assert [used_with(200, 15), used_with(200, 16), used_with(100, 115)] == [215, 200, 215]
+    assert [used_with(100, 116), used_with(380, 0), used_with(200, 180)] == [100, 380, 200]
 
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc is trimmed")
@@ -107,6 +109,29 @@ def test_what_a_thread_has_freed_between_live_blocks_returns_to_the_system():
     before = memory.used_bytes()
     watch.look()
     assert watch.stats.used_bytes < before - 64 * MIB
+
+
+BUFFERS_IN_TURN = """
+import resource
+from concurrent.futures import ThreadPoolExecutor
+from luxrelay.base.os.memory import share_heap
+
+def fill():
+    blocks = [b"x" * 2**20 for _ in range(32)]
+
+share_heap()
+threads = [ThreadPoolExecutor(1) for _ in range(6)]
+before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+for each in threads:
+    each.submit(fill).result()
+print((resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before) * resource.getpagesize())
+"""
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc is tuned")
+def test_threads_that_fill_a_buffer_in_turn_use_the_same_pages():
+    touched_bytes = int(subprocess.check_output([sys.executable, "-c", BUFFERS_IN_TURN]))
+    assert touched_bytes < 2 * 32 * MIB
 
 
 def test_a_relay_warns_when_other_processes_have_taken_the_machines_memory(monkeypatch):

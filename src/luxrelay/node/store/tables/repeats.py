@@ -86,7 +86,8 @@ class RepeatFinder:
         found: list[tuple[str, bytes, bytes]] = []
         written: dict[int, dict[bytes, bytes]] = {}
         for start_ms, new in sorted(self._new.items()):
-            names = [_hash_of(key, record_id) for key, record_id in new]
+            hashed = {_hash_of(*each): each for each in new}
+            names = sorted(hashed)  # in this order, RocksDB reads and inserts them faster
             before_ms = start_ms - self._window_ms
             unsaved = written.get(before_ms, {})
             own = written[start_ms] = {}
@@ -94,13 +95,13 @@ class RepeatFinder:
                 self._stored(x, names) for x in (before_ms, start_ms, start_ms + self._window_ms)
             )
             added = 0
-            for ((key, _), uses), name, before, held, after in zip(
-                new.items(), names, *stored, strict=True
-            ):
+            for name, before, held, after in zip(names, *stored, strict=True):
+                uses = new[hashed[name]]
                 added += not held
                 if len(uses) == 1 and not (before or held or after or name in unsaved):
                     own[name] = uses[0]
                     continue
+                key, _ = hashed[name]
                 erased_ms = self._erased_keys.get(key_hash(self._table.topic, key), -1)
                 freed_ms = max(erased_ms, self.emptied_ms)
                 inside = sorted({*uses, *self._uses_in(held, freed_ms)})
