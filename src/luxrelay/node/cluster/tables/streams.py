@@ -39,6 +39,9 @@ _POLL_S: Final = 1.0
 _RELIST_S: Final = 30.0
 """Then all tables are listed again, since a topic may have become shared, or got its setting."""
 _ANSWER_S: Final = 120.0
+_STEP_S: Final = 60.0
+"""How long a refill waits for the next page of a peer. Both relays first merge what waits in the
+table, which takes long under a flood."""
 _LOOK_S: Final = 0.05
 
 
@@ -57,8 +60,10 @@ class _Peer:
     tables: dict[str, _Followed] = field(default_factory=dict)
     compared: tuple[str, ...] | None = None
     """The settings under which all its tables were last read to their ends."""
-    awaits_log: bool = False
-    """Whether the links' first comparisons are still bringing most of its entries."""
+    is_open: bool = False
+    """Whether there is a stream to it."""
+    progressed_at: float = math.inf
+    """When a page of it was last taken; infinite while the log brings most of its entries."""
     declines: bool = False
     fault: str = ""
     """Why this relay cannot store its entries."""
@@ -104,7 +109,6 @@ class TableStreams:
         self._work = WorkerPool(2, 0, meter)
         self._inbound = InboundStreams()
         self._peers: dict[PeerId, _Peer] = {}
-        self._has_progressed = False
 
     def _listed(self) -> set[PeerId]:
         peers = self._membership.cluster | self._membership.partners.keys()
@@ -147,10 +151,13 @@ class TableStreams:
                 or (now < self._partners_until and self._host.is_connected(peer))
             )
         )
-        progressed, self._has_progressed = self._has_progressed, False
-        progressed |= any(each.awaits_log for each in peers.values())
         if not left:
             return Attempt()
+        progressed = any(
+            state.is_open and state.compared != patterns and now - state.progressed_at < _STEP_S
+            for peer, state in peers.items()
+            if peer in self._membership.cluster
+        )
         unserved = all(each.compared is None for each in peers.values())
         return Attempt(f"the tables of {left[0]} are not compared", progressed, unserved=unserved)
 
@@ -165,6 +172,7 @@ class TableStreams:
 
     async def _follow(self, peer: PeerId, state: _Peer, scope: trio.CancelScope) -> None:
         def ended(obstacle: Obstacle | None) -> None:
+            state.is_open = False
             state.declines = obstacle is not None
 
         with scope:
@@ -172,9 +180,9 @@ class TableStreams:
             await OutboundStream(self._host, peer, [wire.TABLES], talk, ended=ended).keep()
 
     async def _talk(self, state: _Peer, stream: RelayStream) -> Obstacle:
-        state.awaits_log = True
+        state.is_open = True
         await self._log_refilled()  # or each peer would send those messages once more
-        state.awaits_log = False
+        state.progressed_at = min(state.progressed_at, trio.current_time())
         revision, relist_at = 0, 0.0
         while True:
             patterns = self._patterns()
@@ -212,13 +220,13 @@ class TableStreams:
 
     async def _compare_all(self, stream: RelayStream, state: _Peer) -> None:
         fault = ""
-        for name, followed in list(state.tables.items()):
+        for name in list(state.tables):
             if not self._copies.wants(stream.peer, name):
                 del state.tables[name]
                 self._copies.note_fault(stream.peer, name, "")
                 continue
             try:
-                await self._compare(stream, name, followed)
+                await self._compare(stream, state, name)
             except StoreError as error:  # the other tables may have room
                 fault = f"{name}: {error.what}"
                 self._copies.note_fault(stream.peer, name, error.what)
@@ -226,9 +234,10 @@ class TableStreams:
                 self._copies.note_fault(stream.peer, name, "")
         state.fault = fault
 
-    async def _compare(self, stream: RelayStream, name: str, followed: _Followed) -> None:
+    async def _compare(self, stream: RelayStream, state: _Peer, name: str) -> None:
         """Read a peer's feed as far as it reaches now; a busy one would never end."""
         copies, peer = self._copies, stream.peer
+        followed = state.tables[name]
         until_ms = self._clock_ms() + LIVE_TOLERANCE_MS
         is_new_traffic = False
         while (followed.is_due and not is_new_traffic) or followed.epoch != copies.epoch_of(name):
@@ -243,10 +252,9 @@ class TableStreams:
                 await self._work.wait_and_run(partial(copies.take, peer, name, entries))
                 numbers = numbers[looked:]
                 is_new_traffic |= any(each.header.timestamp > until_ms for each in entries)
-                # One listing may stand for a gigabyte.
-                self._has_progressed |= bool(entries) and peer in self._membership.cluster
+                state.progressed_at = trio.current_time()  # one listing may stand for a gigabyte
             followed.cursor, followed.is_due = listing.cursor, listing.more
-            self._has_progressed |= listing.more and peer in self._membership.cluster
+            state.progressed_at = trio.current_time()
 
     # Serving.
 

@@ -93,7 +93,7 @@ class TableIntake:
                 self._append(table, self._entries([x for x in stored if x.parent == topic]))
         self.note_missed(taken, outcomes, kept)
         for table in kept.values():
-            tables.fold(table, now_ms, WAITING_BYTES_MAX)
+            tables.fold_excess(table, now_ms)
         others = iter(outcomes)
         return [refused[at] if at in refused else next(others) for at in range(len(messages))]
 
@@ -109,7 +109,7 @@ class TableIntake:
             if (room := self._exact_room(table, 0, now_ms)).used >= _REPLICATED_SHARE:
                 raise StoreError(_why(room), where=table.state.name, code="store.full")
             self._append(table, entries)
-        self._tables.fold(table, now_ms, WAITING_BYTES_MAX)
+        self._tables.fold_excess(table, now_ms)
 
     def _tables_of(
         self, messages: Sequence[IncomingMessage]
@@ -155,6 +155,8 @@ class TableIntake:
         batch = self._tables.database.batch()
         batch.delete(layout.TABLES, table.key(rows.INTENT))
         added_bytes = table.append(self._tables.without_erased(table, entries), batch)
+        beyond_bytes = max(0, table.waiting_bytes - WAITING_BYTES_MAX)
+        table.excess_bytes = min(table.excess_bytes + added_bytes, beyond_bytes)
         if self._sizes is not None:
             self._sizes.update(
                 {None: added_bytes, self._tables.account_of(table.topic): added_bytes}

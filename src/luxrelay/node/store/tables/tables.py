@@ -45,7 +45,7 @@ from luxrelay.node.store.rocks import Database
 from luxrelay.node.store.tables import rows
 from luxrelay.node.store.tables.rows import KeyMarks, TableState
 from luxrelay.node.store.tables.topic_table import EPOCH_BYTES, TableEntry, TopicTable
-from luxrelay.node.store.tables.upkeep import STEP_ENTRIES, TableUpkeep
+from luxrelay.node.store.tables.upkeep import STEP_BYTES, STEP_ENTRIES, TableUpkeep
 from luxrelay.node.store.tables.write import WriteTerms
 
 TABLES_MAX: Final = 16_384
@@ -276,12 +276,27 @@ class TopicTables:
 
     # These are called within the gate.
 
-    def fold(self, table: TopicTable, now_ms: int, waiting_bytes_max: int = -1) -> None:
-        """Fold the entries that wait now, or until they are few enough."""
+    def fold(self, table: TopicTable, now_ms: int) -> None:
+        """Fold the entries that wait now."""
         last = table.last
-        while table.state.folded < last and table.waiting_bytes > waiting_bytes_max:
+        while table.state.folded < last:
             with self._step(table, now_ms) as upkeep:
                 upkeep.fold(self.logged)
+
+    def fold_excess(self, table: TopicTable, now_ms: int) -> None:
+        """Fold as much as puts have added beyond the limit, once that fills a step.
+
+        If each put waited until the table is within the limit, a small one would wait as long as a
+        large one. A refill would then get one message through for each batch of a flood.
+        """
+        if table.excess_bytes < STEP_BYTES:
+            return
+        with self.appending:
+            due_bytes = table.excess_bytes
+            table.excess_bytes = 0
+        while due_bytes > 0 and table.waiting_bytes > WAITING_BYTES_MAX:
+            with self._step(table, now_ms) as upkeep:
+                due_bytes -= upkeep.fold(self.logged) or STEP_BYTES
 
     def advance(self, table: TopicTable, now_ms: int) -> bool:
         """Fold what waits, with a step of any longer work; return whether the table is current."""

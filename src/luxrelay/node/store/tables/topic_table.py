@@ -98,6 +98,8 @@ class TopicTable:
         """The highest number in the feed; every lower one has been written."""
         self.waiting_bytes = 0
         """At most what the waiting entries will add to its size."""
+        self.excess_bytes = 0
+        """The part of that which came beyond the limit, and which no put has yet had to fold."""
         while found := self.scan(rows.FEED, number_bytes(self.last + 1), _COUNTED_ROWS):
             self.last = int.from_bytes(found[-1][0])
             waiting = (EntryRow.decode(x) for _, x in found if not x.startswith(rows.MARK))

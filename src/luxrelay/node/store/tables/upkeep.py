@@ -60,10 +60,14 @@ class TableUpkeep:
                     return found, number
         return found, number if len(scanned) == STEP_ENTRIES else last
 
-    def fold(self, logged: Callable[[Sequence[ContentId]], list[TableEntry]]) -> None:
-        """Merge the oldest waiting entries; ``logged`` returns messages of the log."""
+    def fold(self, logged: Callable[[Sequence[ContentId]], list[TableEntry]]) -> int:
+        """Merge the oldest waiting entries, and return their `most_bytes`.
+
+        ``logged`` returns messages of the log.
+        """
         write = self._write()
         waiting, write.state.folded = self._entries_after(write.state.folded, self._table.last)
+        folded_bytes = sum(most_bytes(row) for _, row in waiting)
         for number, row in waiting:
             write.fold(number, row)
         write.commit()
@@ -73,6 +77,7 @@ class TableUpkeep:
         for name, records in wanted.items():
             originals = [each._replace(records=records) for each in logged([name])]
             self._table.append(originals, self._table.database.batch())
+        return folded_bytes
 
     def mark(self, marks: Sequence[tuple[bytes, KeyMarks]]) -> None:
         """Merge the marks of some keys, by their hashes."""

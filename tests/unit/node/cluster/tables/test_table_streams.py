@@ -60,3 +60,22 @@ def test_a_flooded_table_holds_up_neither_the_refill_nor_the_other_tables(monkey
         return peer.pages
 
     assert trio.run(follow, clock=MockClock()) == {"/fleet/1/a": 4, "/fleet/1/b": 4}
+
+
+def test_the_refill_waits_a_minute_for_a_peer_that_is_slow_to_answer():
+    async def never_answer(*_, **__):
+        await trio.sleep_forever()
+
+    async def attempts():
+        peer, state, found = FloodedPeer(), streams._Peer(), []
+        peer._peers[b"peer"] = state
+        peer._call = never_answer
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(peer._talk, state, SimpleNamespace(peer=b"peer"))
+            for pause_s in 1, 55, 5:
+                await trio.sleep(pause_s)
+                found.append((await peer.attempt()).progressed)
+            nursery.cancel_scope.cancel()
+        return found
+
+    assert trio.run(attempts, clock=MockClock(autojump_threshold=0)) == [True, True, False]

@@ -470,6 +470,25 @@ def test_a_record_is_merged_once_however_many_peers_bring_it(
     assert len(hashed) == len(values)
 
 
+def test_small_puts_pass_a_flood_that_keeps_a_table_at_its_limit(shop, monkeypatch):
+    limit_bytes, step_bytes = 200_000, 50_000
+    for module in "intake", "tables":
+        monkeypatch.setattr(f"luxrelay.node.store.tables.{module}.WAITING_BYTES_MAX", limit_bytes)
+    for module in "upkeep", "tables":
+        monkeypatch.setattr(f"luxrelay.node.store.tables.{module}.STEP_BYTES", step_bytes)
+    table, waits = shop.table(), 0
+    # These stand for the large put of another thread, which is still folding its own share.
+    flood = [shop.message({f"F{n}": noise(n)}) for n in range(30)]
+    table.append([TableEntry(x.header, x.blob) for x in flood], table.database.batch())
+    before_bytes = table.waiting_bytes
+    for number in range(40):
+        folded = table.state.folded
+        shop.put({f"S{number}": noise(number, 4500)})
+        waits += table.state.folded > folded
+        assert limit_bytes < table.waiting_bytes < before_bytes + step_bytes
+    assert 3 <= waits <= 4
+
+
 def test_memory_does_not_grow_with_the_keys(shop):
     def add(first):
         for start in range(first, first + 20_000, 4000):
