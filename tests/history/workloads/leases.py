@@ -6,6 +6,7 @@ worker runs the last release, and these two promises count once all relays are u
 
 import signal
 import time
+import tomllib
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -78,10 +79,11 @@ class Leases(Workload):
         return {}
 
     def _coordinator(self) -> Relay:
-        found = []
+        relays, found = self.run.cluster.relays, []
+        ids = {each: each.get("/v1/limits")["peerId"] for each in relays}
 
         def is_known() -> bool:
-            found[:] = [x for x in self.run.cluster.relays if self._row(x).get("coordinator")]
+            found[:] = [x for x in relays if self._row(x).get("coordinator") == ids[x]]
             return len(found) == 1
 
         wait_for(is_known, "one coordinator", every_s=0.5)
@@ -118,9 +120,13 @@ class Leases(Workload):
 
     def _reset(self, run: Run) -> None:
         relay = run.rng.choice(run.cluster.relays)
-        words = "group", "reset", TOPIC, GROUP, "--to", "earliest", "--gateway", relay.url
+        admin = tomllib.loads(relay.config.read_text())["gateway"]["admin_listen"]
+        token = relay.command(
+            "node", "token", "new", f"operator-{time.time_ns()}", "--scope", "admin"
+        ).stdout
+        words = "group", "reset", TOPIC, GROUP, "--to", "earliest", "--gateway", admin
         run.note("resetting", relay=relay.name)
-        done = run_command(*words, variables={"LUXRELAY_TOKEN": relay.token})
+        done = run_command(*words, variables={"LUXRELAY_TOKEN": token.strip()})
         run.note("reset")
         if done.returncode:
             raise StuckError(f"the reset has failed: {done.stderr[-600:]}")
