@@ -678,6 +678,20 @@ def test_a_retried_job_is_no_longer_dead(node: Any, browser: Browser) -> None:
     assert browser.errors == []
 
 
+def test_a_blocked_job_is_named_by_its_record_key(node: Any, browser: Browser) -> None:
+    node.topics.append(ORDERS)  # without a topic for dead letters
+    runtime, token = node.start(), token_of(node, "read", "publish")
+    with Client(runtime.gateway, token) as client:
+        client.publish(ORDERS, "loaded", key="<b>crate")
+        client.subscribe(ORDERS, group=Group("billing", ack_wait_s=600)).receive(60).reject("bad")
+    browser.open(f"http://{runtime.gateway}/", dark=False)
+    browser.until(says("group-rows", "Blocked at the record key <b>crate"))
+
+    assert "no topic for dead letters" in browser.evaluate(texts("#group-rows .blocked small"))[0]
+    pictures(browser, "blocked")
+    assert browser.errors == []
+
+
 def test_a_parked_key_is_named_until_its_letter_is_skipped(node: Any, browser: Browser) -> None:
     node.topics += [ORDERS, f"{ORDERS}/dead-letters"]
     runtime, token = node.start(), token_of(node, "read", "publish")

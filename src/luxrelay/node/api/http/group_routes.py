@@ -55,6 +55,7 @@ def group_json(status: GroupStatus, parks: GroupParks) -> dict[str, Any]:
         "peerMembers": status.peer_members,
         "coordinator": status.coordinator or None,
         "blocked": len(status.blocked),
+        "blockedBy": _blocked_by(status),
         "parkedKeys": status.parked_keys,
         "parked": [
             {
@@ -183,9 +184,7 @@ class GroupRoutes:
         # An owner is the name of a token or of an end user.
         named = Scope.ADMIN in request.caller.scopes or not owner_of(request.caller)
         groups = [
-            group_json(x, parks[x.topic, x.name])
-            | {"blockedBy": _blocked_by(x)}
-            | ({"owner": x.owner} if named else {})
+            group_json(x, parks[x.topic, x.name]) | ({"owner": x.owner} if named else {})
             for x in statuses
         ]
         return as_json({"groups": groups})

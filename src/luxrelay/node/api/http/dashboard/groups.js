@@ -22,10 +22,21 @@ function whereabouts(job, group) {
   return !group.coordinator && !group.members && group.peerMembers ? "a peer's dashboard shows who holds it" : "waiting";
 }
 
+function keyText(key) {
+  return visible(key.length > KEY_CHARS_MAX ? key.slice(0, KEY_CHARS_MAX) + "…" : key);
+}
+
+/** Returns the first blocked job, by its record key if it has one, and the cause. */
+function blockedNote({ blocked, blockedBy: [{ key, seq, detail }] }) {
+  const more = blocked > 1 ? ` (and ${whole.format(blocked - 1)} more)` : "";
+  const where = key ? `the record key ${keyText(key)}` : `message ${seq}`;
+  return make("div", "blocked", `Blocked at ${where}${more}`, make("small", "", visible(detail)));
+}
+
 /** Returns the keys that have been parked longest, each as a link to its dead letter. */
 function parkedList({ parked, parkedKeys, deadLetters, deadLettersId }, now) {
   const items = parked.map(({ key, parkedAt, letterCursor, jobs, hasUnreadJobs }) => {
-    const name = key === null ? "a key whose dead letter is gone" : visible(key.length > KEY_CHARS_MAX ? key.slice(0, KEY_CHARS_MAX) + "…" : key);
+    const name = key === null ? "a key whose dead letter is gone" : keyText(key);
     const behind = `${hasUnreadJobs ? "at least " : ""}${counted(jobs, "job")} behind it`;
     return make("li", "", topicLink(deadLetters, deadLettersId, name, letterCursor), make("small", "", `parked ${ago(parkedAt, now)}, ${behind}`));
   });
@@ -41,6 +52,7 @@ function jobCell(group, now) {
     const link = topicLink(group.topic, group.topicId, `${span(job.ageMs / 1000)} old`, job.cursor);
     cell.append(make("div", "", link, make("small", "", whereabouts(job, group))));
   }
+  if (group.blocked) cell.append(blockedNote(group));
   if (group.parkedKeys) cell.append(parkedList(group, now));
   if (!cell.children.length) cell.append("–");
   return cell;
