@@ -286,9 +286,8 @@ class Ingest:
         """Store the accepted rows, and make their verdicts final; return the displaced ones."""
         batch, replicated = checked.batch, checked.origin is not Origin.CLIENT
         kind = PeerMessage if replicated else _kind_of(batch)
-        requests = (
-            [0] * len(batch) if replicated or batch.own else checked.parts or [1] * len(batch)
-        )
+        count = len(batch.headers)
+        requests = [0] * count if replicated or batch.own else checked.parts or [1] * count
         rows, incoming = [], []
         for row, header in enumerate(batch.headers):
             if verdicts[row].accepted:
