@@ -15,7 +15,7 @@ from .history import History, LateWorkersHistory, OutageHistory
 from .relays import EPOCH_MS
 from .retry_history import RetryHistory
 
-RETRY_SEEDS = range(1000, 10**9, 3)
+RETRY_SEEDS = range(1000, 10**9, 10)
 LATE_WORKERS_SEEDS = range(1001, 10**9, 9)
 
 

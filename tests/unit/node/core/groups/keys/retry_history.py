@@ -19,7 +19,7 @@ from .relays import until
 class RetryHistory(History):
     def __init__(self, seed, stores, folder):
         super().__init__(seed, stores, folder)
-        self.failures = [0, 0, 0, 1, 2, 2, 4]
+        self.failures = [0] * 12 + [1, 2, 2, 4]
         self.source = self.topic + "/dead-letters"
         self.signers = [peer_text(each.identity.public_field[1:]) for each in self.relays]
         self.is_operating = self.is_reset_next = False

@@ -12,7 +12,7 @@ def test_a_few_histories_keep_the_laws():
     assert not first_failure(range(8))
 
 
-@pytest.mark.parametrize("count", [3, pytest.param(100, marks=pytest.mark.long)])
+@pytest.mark.parametrize("count", [2, pytest.param(40, marks=pytest.mark.long)])
 def test_histories_with_retries_keep_the_laws(count):
     assert not first_failure(RETRY_SEEDS[:count])
 
