@@ -217,6 +217,17 @@ test("what a member settles while its line is silent counts, and what never came
   assert.equal(await other.receive(300), undefined);
 });
 
+test("a nak that is lost with its connection is repeated, so the job's next run is no first attempt", async (t) => {
+  const { member, reconnect, network } = await joined(t, 1);
+  const job = await member.receive();
+  for (const socket of network.sockets) socket.send = () => {};
+  await job.nak();
+
+  await reconnect(() => {});
+
+  assert.equal(shown(await member.receive()), "message 1/2");
+});
+
 test("a job that is rejected during an outage becomes a dead letter with its error", async (t) => {
   const { client, member, reconnect } = await joined(t, 1);
   const job = await member.receive();

@@ -174,6 +174,26 @@ async def test_a_new_stream_names_the_running_job_and_its_chain_does_not_go_on()
     assert [x for x in relay.frames if x["type"] == "join"][-1]["holding"] == [relay.id_of(1).hex()]
 
 
+@pytest.mark.parametrize("fate", ["lost", "saved", "delivered again"])
+@virtual
+async def test_a_new_stream_repeats_a_nak_that_the_relay_may_not_have(fate):
+    relay, member = await joined(in_flight_max=16)
+    relay.lease("a")
+    job = await take(member)
+    relay.saves = fate == "saved"
+    job.nak(5)
+    if fate == "delivered again":
+        relay.stream.events.append(JobDelivered(relay.pack, 2, [0]))
+        assert (await take(member)).attempt == 2
+    await trio.sleep(0.2)
+    assert [each["sync"] for each in relay.frames if "nak" in each] == [True]
+    relay.stream.closed = True
+    relay.frames.clear()
+    await trio.sleep(2)
+    join, first, *_ = relay.frames
+    assert ("holding" in join, "nak" in first) == (fate != "saved", fate == "lost")
+
+
 @virtual
 async def test_a_lease_with_a_job_that_the_application_still_has_does_not_overtake_it():
     relay, member = await joined(in_flight_max=16)

@@ -141,8 +141,10 @@ export class Member implements AsyncIterable<Job> {
   readonly #queue = new JobQueue();
   /** What the application has and has not settled, by content id. */
   readonly #held = new Map<string, Job>();
-  /** Failures that wait for a connection, by content id. A nak is sent once, since it might count twice. */
+  /** Failures that wait for a connection, by content id. */
   readonly #unsent = new Map<string, Failure>();
+  /** Those that no relay has saved. A repeated nak may count twice, but after a lost one its job would seem new. */
+  readonly #unsaved = new Map<string, Failure & { reportId: number }>();
   /** The jobs whose progress waits for a connection. */
   readonly #progress = new Set<string>();
   readonly #reports = new Reports((report) => this.#stream?.send({ type: "report", gaps: this.#gaps, ...report }));
@@ -242,7 +244,7 @@ export class Member implements AsyncIterable<Job> {
     this.#pause();
     this.#release([...this.#held.keys()], 0);
     // Its answer follows all deliveries that are under way, which `#deliver` gives back.
-    const last = this.#stream && !this.#gaveUp ? this.#reports.add({}) : this.#reports.lastUnawaited;
+    const last = this.#stream && !this.#gaveUp ? this.#reports.sync() : this.#reports.lastUnawaited;
     await this.#saved(last, this.#relays.failoverMs).catch(() => undefined);
     if (!this.#reports.isSaved(this.#reports.lastUnawaited)) logWarning(new UnreachableError(NOT_SAVED));
     this.#stop.abort();
@@ -343,7 +345,7 @@ export class Member implements AsyncIterable<Job> {
           if (value["type"] === "joined") this.#joined(stream, value);
           if (value["type"] === "records") packs.announce(value);
           if (value["type"] === "revoked") this.#revoked(value["ids"]);
-          if (value["type"] === "saved") this.#reports.saved(integer(value["id"]));
+          if (value["type"] === "saved") this.#confirmed(integer(value["id"]));
           if (value["type"] === "attempts") {
             const given = Object.entries(object(value["attempts"]));
             attempts = new Map(given.map(([id, attempt]) => [hex(id, 32), integer(attempt)]));
@@ -357,7 +359,15 @@ export class Member implements AsyncIterable<Job> {
       stream.close();
       [this.#stream, this.#openWindow] = [undefined, 0];
       this.#queue.remove();
+      // The relay has had the failure of a job that it has delivered again.
+      for (const [id, failure] of this.#unsaved) if (!this.#held.has(id)) this.#unsent.set(id, failure);
+      this.#unsaved.clear();
     }
+  }
+
+  #confirmed(lastId: number): void {
+    this.#reports.saved(lastId);
+    for (const [id, { reportId }] of this.#unsaved) if (reportId <= lastId) this.#unsaved.delete(id);
   }
 
   /** Returns whether the group of an earlier run was lost; the next join then asks to go back. */
@@ -517,12 +527,13 @@ export class Member implements AsyncIterable<Job> {
   }
 
   #sendFailures(): void {
-    if (!this.#stream) return;
+    if (!this.#stream || !this.#unsent.size) return;
     for (const [id, { delayMs, error }] of this.#unsent) {
       const errors = error && { errors: { [id]: error } };
-      if (delayMs === undefined) this.#reports.add({ reject: [id], ...errors });
-      else this.#send({ nak: { [id]: delayMs }, ...errors });
+      this.#send({ ...(delayMs === undefined ? { reject: [id] } : { nak: { [id]: delayMs } }), ...errors });
     }
+    const reportId = this.#reports.sync();
+    for (const [id, failure] of this.#unsent) this.#unsaved.set(id, { ...failure, reportId });
     this.#unsent.clear();
   }
 

@@ -1,5 +1,5 @@
 /**
- * `Reports`: a member's acknowledgements and rejections, which it sends on each connection until a relay has saved them.
+ * `Reports`: a member's acknowledgements, which it sends on each connection until a relay has saved them.
  * Acknowledgements that follow each other share a report, in which a pack's records are the bits of one number.
  */
 
@@ -13,7 +13,6 @@ const ACKS_MAX = 256;
 const LINGER_MS = 5;
 
 interface Report {
-  readonly fields: JsonObject;
   /** The content id of each job, and its index if it is a record. */
   readonly acks: (readonly [string, number | undefined])[];
   /** Whether somebody waits for it; otherwise the relay saves it with others. */
@@ -30,26 +29,25 @@ export class Reports {
   /** The last report, until it is sent. */
   #open: Report | undefined;
   #openedAt = 0;
-  /** Whether the relay takes the records of a pack as bits. */
 
   constructor(private readonly send: (report: JsonObject) => void) {}
 
-  /** Sends a report; returns the number that `saved` will confirm. */
-  add(fields: JsonObject): number {
+  /** Asks the relay to save all that it was sent; returns the number that `saved` will confirm. */
+  sync(): number {
     this.flush();
-    this.#begin(fields).sync = true;
+    this.#begin().sync = true;
     this.flush();
     return this.#lastId;
   }
 
-  /** As `add`, for an acknowledgement. */
+  /** Sends an acknowledgement, perhaps with later ones; returns a number as `sync` does. */
   ack({ header, packed, index }: Message, isAwaited: boolean): number {
     const flush = (): void => {
       this.flush();
     };
     if (isAwaited && !this.#open?.sync) queueMicrotask(flush);
     else if (!this.#open) setImmediate(flush);
-    const report = this.#open ?? this.#begin({});
+    const report = this.#open ?? this.#begin();
     report.sync ||= isAwaited;
     if (!isAwaited) this.lastUnawaited = this.#lastId;
     this.unsavedAcks++;
@@ -84,14 +82,14 @@ export class Reports {
     return !this.#unsaved.has(id);
   }
 
-  #begin(fields: JsonObject): Report {
-    this.#open = { fields, acks: [], sync: false };
+  #begin(): Report {
+    this.#open = { acks: [], sync: false };
     this.#openedAt = performance.now();
     this.#unsaved.set(++this.#lastId, this.#open);
     return this.#open;
   }
 
-  #send(id: number, { fields, acks, sync }: Report): void {
+  #send(id: number, { acks, sync }: Report): void {
     const ack: string[] = [];
     const bits = new Map<string, bigint>();
     for (const [contentId, index] of acks) {
@@ -103,6 +101,6 @@ export class Reports {
       bits.set(packId, (bits.get(packId) ?? 0n) | (1n << BigInt(index)));
     }
     const ackRecords = Object.fromEntries(bits.entries().map(([packId, each]) => [packId, each.toString(16)]));
-    this.send({ id, sync, ...fields, ...(ack.length > 0 && { ack }), ...(bits.size > 0 && { ackRecords }) });
+    this.send({ id, sync, ...(ack.length > 0 && { ack }), ...(bits.size > 0 && { ackRecords }) });
   }
 }

@@ -548,7 +548,7 @@ class GroupMember(Activity):
             old, self._queue = self._queue, JobQueue()
             self._queue.ready.extend(filter(has_begun_pack, old.remove(lambda _: True)))
             self._packs = KeptPacks()
-            self._reports.stream_ended()
+            self._reports.stream_ended(set(map(id_of, list(self._held))))
 
     async def _read(self, link: JoinedStream) -> NoReturn:
         events = link.first

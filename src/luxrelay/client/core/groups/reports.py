@@ -1,14 +1,14 @@
 """`Reports`: what a member has yet to report to the relay, and what that has yet to confirm.
 
-A new stream repeats unconfirmed acknowledgements and rejections. A nak might count twice if it were
-repeated; if it is lost, its job runs again.
+A new stream repeats unconfirmed acknowledgements and failures. After a lost nak, its job would run
+again as a first attempt. A repeated one may count twice, so the relay is asked to save it at once.
 
 Application threads add to ``acks``, ``failures``, ``returned`` and ``progress``, whose single
 operations are atomic. Everything else is for the loop.
 """
 
 from collections import defaultdict, deque
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from itertools import islice, repeat
 from typing import Any, NamedTuple
 
@@ -63,7 +63,7 @@ class Reports:
         self._sent_count = 0
         """How many jobs those are."""
         self._repeats_acks = False
-        self._sent_rejections: deque[tuple[int, FailedJob]] = deque(maxlen=WIDE_WINDOW_MAX)
+        self._sent_failures: deque[tuple[int, FailedJob]] = deque(maxlen=WIDE_WINDOW_MAX)
         self._last_id = self._saved_id = 0
         self._returned_id = 0
         """The id of the last report that returned messages."""
@@ -105,8 +105,8 @@ class Reports:
         self._saved_id = max(self._saved_id, min(report_id, self._last_id))
         while self._sent_acks and self._sent_acks[0][0] <= self._saved_id:
             self._forget_oldest_acks()
-        while self._sent_rejections and self._sent_rejections[0][0] <= self._saved_id:
-            self._sent_rejections.popleft()
+        while self._sent_failures and self._sent_failures[0][0] <= self._saved_id:
+            self._sent_failures.popleft()
 
     def _forget_oldest_acks(self) -> None:
         self._sent_count -= self._sent_acks.popleft()[1].size
@@ -121,9 +121,13 @@ class Reports:
         self._repeats_acks = True
         self._sync = True
 
-    def stream_ended(self) -> None:
-        """Count unconfirmed rejections as unsent, so that the next join names their jobs."""
-        self.failures.extend(failure for _, failure in drain(self._sent_rejections))
+    def stream_ended(self, held: Container[ContentId]) -> None:
+        """Count unconfirmed failures as unsent, so that the next join names their jobs.
+
+        A job that is ``held`` has been delivered again, so the relay has had its failure.
+        """
+        unconfirmed = [failure for _, failure in drain(self._sent_failures)]
+        self.failures.extend(each for each in unconfirmed if each.content_id not in held)
 
     def next_frame(self, window: int, chained: int) -> Mapping[str, Any]:
         """Return a report, which counts as sent."""
@@ -132,12 +136,13 @@ class Reports:
         failures = list(islice(drain(self.failures), REPORTED_MAX))
         rejections = [each for each in failures if each.delay_ms is None]
         returned = list(drain(self.returned))
-        if has_id := bool(acks or rejections or returned or self._sync):
+        if has_id := bool(acks or failures or returned or self._sync):
             self._last_id = report_id
-            self._sent_rejections.extend(zip(repeat(report_id), rejections))
+            self._sent_failures.extend(zip(repeat(report_id), failures))
             # A fast member would otherwise forget acknowledgements before they are saved.
             is_filling = 2 * self._sent_count >= REPORTED_MAX
-            if self._sync or (is_filling and self.is_saved(self._synced_id)):
+            has_naks = len(failures) > len(rejections)
+            if self._sync or ((is_filling or has_naks) and self.is_saved(self._synced_id)):
                 self._sync = True
                 self._synced_id = report_id
         progress = [self.progress.popitem()[0] for _ in range(len(self.progress))]
