@@ -153,7 +153,8 @@ def test_the_position_waits_at_the_first_record_that_is_not_acknowledged(relay, 
 
 @pytest.mark.parametrize("ack", ["next", "explicit"])
 def test_an_interrupt_at_any_line_costs_no_record(relay, topic, tmp_path, ack):
-    payloads, got, raised = fill(relay, topic, *[2, 3, 1, 12] * 60), [], []
+    payloads, got, raised = fill(relay, topic, *[2, 3, 1, 16] * 60), [], []
+    assert len(payloads) > 2 * 4 * LINES  # or the loop would wait for ever
     file = tmp_path / "position"
     with Client(relay) as client, client.subscribe(topic, position=file, ack=ack) as subscriber:
         for line in [*range(3 * LINES), *range(LINES)]:
