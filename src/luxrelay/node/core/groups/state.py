@@ -38,6 +38,7 @@ from luxrelay.node.core.groups.lanes.lane_table import GroupLaneTable
 from luxrelay.node.core.groups.lanes.schedule import ReadSchedule
 from luxrelay.node.core.groups.leases.awaited import AwaitedMembers
 from luxrelay.node.core.groups.leases.lease import lease_s
+from luxrelay.node.core.groups.leases.stale import StaleMembers
 from luxrelay.node.core.groups.letters.retries import Retries
 from luxrelay.node.core.groups.letters.retry_jobs import RetryJobs
 from luxrelay.node.core.groups.losses.loss_reports import LossReports
@@ -96,7 +97,7 @@ class GroupMachine:
         self.awaited = AwaitedMembers()
         self._awaited_until: float | None = None
         self._goes_on_at: float | None = None
-        self._away_at_reset: set[str] = set()
+        self.stale = StaleMembers()
         self.told = ToldLosses(limits.ttl_ms)
         self.rejoining = RejoiningLanes()
         self.returning = ReturningMembers()
@@ -142,9 +143,11 @@ class GroupMachine:
 
     # Members.
 
-    def join(self, member: MemberRecord, holding: Iterable[ContentId], now: float) -> None:
+    def join(self, member: MemberRecord, holding: Collection[ContentId], now: float) -> None:
         """Add a member whose window is 0, with the messages that it still works on."""
-        member.missed_reset = member.name in self._away_at_reset
+        member.missed_reset = member.name in self.stale.away
+        if member.missed_reset:
+            self._mark(holding)
         unfinished = (
             x
             for x in holding
@@ -154,6 +157,14 @@ class GroupMachine:
         self.dispatcher.join(member, jobs, now)
         bare = (x for x, lease in member.jobs.items() if isinstance(lease, BareLease))
         self.returning.reserve(member.name, bare, self._timeout(now))
+
+    def _mark(self, ids: Iterable[ContentId]) -> None:
+        """Mark jobs whose outcome is ignored, since they may have begun after the reset."""
+        for content_id in ids:
+            if (job := self.jobs.get(content_id) or self.jobs.packs.job_of(content_id)) is None:
+                self.dispatcher.note_run(content_id)
+            else:
+                job.may_repeat = True
 
     def _timeout(self, now: float) -> float:
         return now + self.dispatcher.settings.ack_wait_ms / 1000
@@ -186,8 +197,10 @@ class GroupMachine:
         if dispatcher.bare:
             report = self._settle_bare(member, report, now)
         if member.missed_reset and not member.reported:  # it repeats earlier acknowledgements
+            self._mark(report.ack)
             report = replace(report, ack=())
-            self._away_at_reset.discard(member.name)
+            self.stale.away.discard(member.name)
+            self.stale.note_settled([member.name], now)
         one_timer = not member.job_timers
         self.returning.report(member.name, report, self._timeout(now), one_timer=one_timer)
         self._acknowledge(member, report.ack, now)
@@ -201,7 +214,7 @@ class GroupMachine:
     def _settle_bare(self, member: MemberRecord, report: MemberReport, now: float) -> MemberReport:
         """End the bare leases that a report settles; return it without what no longer counts."""
         dispatcher, void = self.dispatcher, set[ContentId]()
-        failed = {*report.nak, *report.reject}
+        failed, stale = {*report.nak, *report.reject}, self.stale.names([member], now)
         for content_id in (*report.ack, *failed, *report.release):
             if not isinstance(lease := member.jobs.get(content_id), BareLease):
                 continue
@@ -212,6 +225,8 @@ class GroupMachine:
                 delay_ms = report.nak.get(content_id)
                 due = None if delay_ms is None else now + delay_ms / 1000
                 dispatcher.nak_unread(content_id, due, report.errors.get(content_id, ""))
+        if void and member.name in stale:
+            self.stale.note_settled([member.name], now)
         return replace(report, ack=[each for each in report.ack if each not in void])
 
     def unplaced_leases(self) -> list[BareLease]:
@@ -470,7 +485,8 @@ class GroupMachine:
     def reset(self, lanes: Mapping[NamespaceId, SavedLane], now: float, now_ms: int) -> None:
         """Go on from these states; what other lanes have lost is no gap."""
         absent = (x.name for x in self.dispatcher.holders() if x not in self.dispatcher.members)
-        self._away_at_reset = {*absent, *self.awaited.names} - {""}
+        self.stale.away = {*absent, *self.awaited.names} - {""}
+        self.stale.note_settled((each.name for each in self.dispatcher.members), now)
         self.dispatcher.forget_jobs(void=True)
         self._ids.forget_finished()
         self.handled.clear()

@@ -6,6 +6,7 @@ from luxrelay.bus.model.groups import LEASE_S
 from luxrelay.client.core.requests.envelopes import encode_request
 from luxrelay.node.core.groups.jobs import dispatch
 from luxrelay.node.core.groups.leases.awaited import FORGOTTEN_S, AwaitedMembers
+from luxrelay.node.core.groups.leases.stale import CONFIRMED_S
 
 from .test_state import NOW_MS, A, B, World, attempts, got, ids
 
@@ -90,9 +91,24 @@ def test_what_a_member_has_done_before_a_reset_that_it_missed_does_not_count():
     world.group.join(member := dispatch.MemberRecord("w"), ids(2), world.now)
     world.group.reader.found([world.head(A)])
     world.report(member, ack=ids(1), window=9)
-    assert got(member) == [1]
+    assert attempts(member) == [(1, 2)]
     world.report(member, ack=ids(2))
-    assert got(member) == [2]
+    assert attempts(member) == [(2, 2)]
+
+
+def test_a_member_is_stale_until_its_last_job_from_before_a_reset_is_confirmed():
+    world = World()
+    world.put(A, 1)
+    busy, _ = world.join(1, name="busy"), world.join(1, name="idle")
+    world.group.reset({}, world.now, NOW_MS)
+
+    def stale_after(seconds):
+        world.run(seconds)
+        return world.group.stale.names(world.group.dispatcher.holders(), world.now)
+
+    assert (stale_after(0), stale_after(CONFIRMED_S)) == ({"busy", "idle"}, {"busy"})
+    world.report(busy, ack=ids(1))
+    assert (stale_after(0), stale_after(CONFIRMED_S)) == ({"busy"}, set())
 
 
 def test_bare_leases_have_a_limit(monkeypatch):

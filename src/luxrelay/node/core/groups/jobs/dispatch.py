@@ -300,7 +300,7 @@ class Dispatcher:
         self.blocked.pop(job, None)
 
     def make_bare(self, held: Lease, *, void: bool, key: bytes | None = None) -> None:
-        """Leave a member a bare lease in the place of a job that is about to be forgotten."""
+        """Leave a member a bare lease in the place of a job; an erased job comes with its key."""
         assert held.holder is not None
         held.holder.jobs[held.content_id] = self.bare[held.content_id] = BareLease(
             content_id=held.content_id,
@@ -310,6 +310,7 @@ class Dispatcher:
             resumed=held.resumed,
             deadline=held.deadline,
             is_void=void,
+            is_erased=key is not None,
             key=key,
         )
         held.holder = None

@@ -54,6 +54,8 @@ class BareLease(Lease):
 
     is_void: bool = False
     """The group was reset since, so the outcome does not count, and the job runs again."""
+    is_erased: bool = False
+    """It is void for another reason: its job was erased."""
     key: bytes | None = None
     """The job's lane or the hash of its record key, as the group is ordered. It is None until it
     has been looked up, and empty if the job has none."""

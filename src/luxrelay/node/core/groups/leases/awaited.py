@@ -27,11 +27,11 @@ class AwaitedMembers:
         self._heard_at = -math.inf
         self._since: float | None = None
 
-    def hear(self, source: bytes, names: Sequence[str], connected: int, now: float) -> None:
-        """Take the names of a peer, or of this relay's file, and how many are connected there."""
+    def hear(self, source: bytes, names: Sequence[str], connected: int, now: float) -> bool:
+        """Take the names of a peer or of the file, and how many are connected; False if ignored."""
         # A relay that has lost its members knows less than the one that has got them.
         if not connected and source != self._source:
-            return
+            return False
         self._source = source
         self._names = names
         self._heard_at = now
@@ -41,6 +41,7 @@ class AwaitedMembers:
         # The members of a relay that stops leave one by one, and their leases go on.
         if names or unlisted >= count or (connected and now >= counted_at + LEASE_S):
             self._unlisted = unlisted, now
+        return True
 
     @property
     def names(self) -> list[str]:

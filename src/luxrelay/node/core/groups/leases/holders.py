@@ -7,7 +7,7 @@ from typing import Final
 import trio
 
 from luxrelay.node.core.groups.jobs.records import MemberRecord
-from luxrelay.node.core.groups.peers.exchange import GroupOffer
+from luxrelay.node.core.groups.peers.exchange import STALE, GroupOffer
 from luxrelay.node.core.groups.ports import Peers
 from luxrelay.node.core.groups.state import GroupMachine
 from luxrelay.node.core.groups.storage.saver import Saver
@@ -51,7 +51,11 @@ class LeaseHolders:
         awaited = self._state.awaited
         takes_over = bool(self._state.dispatcher.members) or awaited.has_begun
         # After a restart, an empty list would tell the peers that its members' leases have ended.
-        return self._names(with_awaited=takes_over or awaited.are_own(trio.current_time()))
+        now = trio.current_time()
+        names = self._names(with_awaited=takes_over or awaited.are_own(now))
+        dispatcher = self._state.dispatcher
+        stale = self._state.stale.names(dispatcher.holders() if dispatcher.bare else (), now)
+        return [STALE + name if name in stale else name for name in names]
 
     def _names(self, *, with_awaited: bool = True) -> list[str]:
         holders = self._state.dispatcher.holders()
@@ -60,7 +64,9 @@ class LeaseHolders:
 
     def hear(self, peer: bytes, offer: GroupOffer) -> None:
         """Take a peer's names; they are saved, since the whole cluster may restart."""
-        self._state.awaited.hear(peer, offer.holders, offer.members, trio.current_time())
+        names = [each.removeprefix(STALE) for each in offer.holders]
+        if self._state.awaited.hear(peer, names, offer.members, trio.current_time()):
+            self._state.stale.away = set(names).difference(offer.holders)
         self.follow()
 
     async def announce(self) -> None:

@@ -64,6 +64,8 @@ FAILURES_MAX: Final = 512
 """Failed jobs of one group in a frame."""
 PARKS_SENT_MAX: Final = 2048
 """Parked keys in a frame, or retries."""
+STALE: Final = "!"
+"""Stands before the name of a holder that may have jobs from before the group's last reset."""
 HOLDERS_MAX: Final = 4096
 """Names of members in a frame; a group with more sends only so many, and the number of all."""
 RETRIED_MAX: Final = 8192
@@ -248,7 +250,7 @@ def _to_group(state: pb.GroupState, now_ms: int) -> GroupOffer:
         and all(len(each.encode()) <= MAX_PATH_BYTES for each in texts)
         and GROUP_NAME.fullmatch(state.name)
         and ACK_WAIT_MS_MIN <= state.ack_wait_ms <= WAIT_MS_MAX
-        and all(MEMBER_NAME.fullmatch(each) for each in state.holders if each)
+        and all(MEMBER_NAME.fullmatch(each.removeprefix(STALE)) for each in state.holders if each)
         and state.max_attempts <= ATTEMPTS_MAX
         and len(state.failures) + len(state.packs) <= FAILURES_MAX
         and state.repeats_ms <= _NUMBER_MAX

@@ -149,11 +149,14 @@ class History:
                 await self.kill_coordinator()
             self.nursery.start_soon(self.operate, Sender(self))
             await self.wait_for_end(lambda job: job.has_ended)
-            if rng.random() < 0.3:
-                await self.reset()
-                await self.wait_for_end(lambda job: job.has_ended)
-                await trio.sleep(1)  # for what should not run
+            await self.end()
             self.nursery.cancel_scope.cancel()
+
+    async def end(self, reset_share=0.3):
+        if self.rng.random() < reset_share:
+            await self.reset()
+            await self.wait_for_end(lambda job: job.has_ended)
+            await trio.sleep(1)  # for what should not run
 
     async def wait_for_end(self, is_ended):
         with trio.move_on_after(self.end_s):
@@ -236,12 +239,12 @@ class History:
             await trio.sleep(1.5 * self.rng.random())
             await self.kill_coordinator()
 
-    async def kill_coordinator(self):
+    async def kill_coordinator(self, kill_share=0.7):
         await until(self.is_serving, 0.3)
         lost, self.coordinator = self.coordinator, None
         self.story.append(f"{trio.current_time():.3f} killed {lost.peer_id}")
         self.failovers += 1
-        await (lost.kill() if self.rng.random() < 0.7 else lost.stop())
+        await (lost.kill() if self.rng.random() < kill_share else lost.stop())
         successor = self.rng.choice(self.relays)
         if successor is not lost:
             self.coordinator = successor
@@ -352,6 +355,16 @@ class LateWorkersHistory(History):
     end_s = 3 * END_S  # the slow jobs of one key add up
     slow_share = 0.1
     absences_s = ((2, 6),)
+
+    async def end(self):
+        """A failover some time after a reset repeats nothing."""
+        await super().end(reset_share=1)
+        await trio.sleep(5)
+        await self.publish(Sender(self), self.rng.sample(self.keys, 2), is_slow=True)
+        await trio.sleep(4)
+        await self.kill_coordinator(kill_share=0)
+        await self.wait_for_end(lambda job: job.has_ended)
+        await trio.sleep(8)
 
 
 class Worker:
