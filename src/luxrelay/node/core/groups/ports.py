@@ -25,6 +25,9 @@ class Peers(Protocol):
     ) -> None:
         """Learn that a group has changed, has finished messages, or has moved on in lanes."""
 
+    def moved(self, record: GroupRecord, lanes: Collection[NamespaceId]) -> None:
+        """Learn of a peer's progress in lanes, which the others may lack; it is not urgent."""
+
     def failed(self, record: GroupRecord, failures: Sequence[JobFailure]) -> None:
         """Learn of failed attempts."""
 

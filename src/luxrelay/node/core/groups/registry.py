@@ -443,7 +443,7 @@ class Groups:
             return GroupOffer(record, deleted=True)
         return None
 
-    async def merge(self, offer: GroupOffer) -> GroupOffer | None:
+    async def merge(self, offer: GroupOffer, peer: bytes = b"") -> GroupOffer | None:
         """Take a peer's group; return the answer, or None if the group is not ours.
 
         Raises:
@@ -478,7 +478,7 @@ class Groups:
             await runner.hear_told(offer.told)
             news, early = await runner.failures.merge(offer.failures)
             # Their relay may be lost before it has told every other.
-            self._replication.failed(runner.record, news)
+            self._replication.failed(runner.record, news, source=peer)
             if not all(each.has_ended for each in offer.retries):  # an operator may wait for this
                 await runner.saver.save()
             return GroupOffer(offer.record, wanted, failures=early, retries=offer.retries[-1:])

@@ -183,7 +183,7 @@ class GroupRunner:
             self._state,
             self._waiting,
             compared=self._compared,
-            moved=lambda lanes: peers.changed(self.record, (), lanes),
+            moved=lambda lanes: peers.moved(self.record, lanes),
             releases=self._release is not None,
         )
         self.failures = PeerFailures(parts, work, self._state, self._waiting, self._compared)

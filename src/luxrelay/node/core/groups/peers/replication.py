@@ -113,7 +113,7 @@ class Replica(Protocol):
     def offer(self, key: GroupKey) -> GroupOffer | None:
         """Return a group without its lanes."""
 
-    async def merge(self, offer: GroupOffer) -> GroupOffer | None:
+    async def merge(self, offer: GroupOffer, peer: bytes) -> GroupOffer | None:
         """Take a peer's group; return the answer, or None if the group is not ours."""
 
     async def merge_deleted(self, answer: GroupOffer) -> None:
@@ -165,6 +165,15 @@ class _ReplicationPeer:
     heard_at: float = -math.inf
     answered_at: float = -math.inf
 
+    def unsettle(self, key: GroupKey, lanes: Iterable[NamespaceId]) -> None:
+        """Have some lanes of a group offered to it."""
+        if not self.everything:
+            self.unsettled.update((key, name) for name in lanes)
+        if len(self.unsettled) > UNSETTLED_MAX:
+            self.everything = True
+            self.unsettled = set()
+            self.due.set()
+
 
 class Replication:
     """Sends the progress of groups to the configured peers, and merges theirs.
@@ -212,18 +221,25 @@ class Replication:
             room = bisect_right(entries, JOURNAL_MAX - link.journal_entries) - 1
             link.journal_entries += entries[room]
             link.journal.extend((record, each) for each in handled[:room])
-            names = {*lanes, *(each.namespace_id for each in handled[room:])}
+            link.unsettle(record.key, {*lanes, *(each.namespace_id for each in handled[room:])})
             if not link.everything:
-                link.unsettled.update((record.key, name) for name in names)
                 link.changed.add(record.key)
-            if len(link.unsettled) > UNSETTLED_MAX:
-                link.everything, link.unsettled = True, set()
             link.due.set()
 
-    def failed(self, record: GroupRecord, failures: Sequence[JobFailure]) -> None:
-        """Learn of failed attempts."""
+    def moved(self, record: GroupRecord, lanes: Collection[NamespaceId]) -> None:
+        """Learn of a peer's progress in lanes, which the others may lack; it is not urgent."""
         for link in self._links.values():
-            if failures and not link.declines:
+            if not link.declines:
+                if not link.unsettled:  # otherwise a round follows within `AGAIN_S`
+                    link.due.set()
+                link.unsettle(record.key, lanes)
+
+    def failed(
+        self, record: GroupRecord, failures: Sequence[JobFailure], *, source: bytes = b""
+    ) -> None:
+        """Learn of failed attempts; ``source`` is the peer that has sent them, if one has."""
+        for link in self._links.values():
+            if failures and not link.declines and link.peer != source:
                 link.failures.add(record, failures)
                 link.due.set()
 
@@ -690,7 +706,7 @@ class Replication:
             link.due.set()
         for offer in frame.groups:
             believed, key = link.absence.believed(offer, trio.current_time()), offer.record.key
-            answer = await self._groups.merge(believed)
+            answer = await self._groups.merge(believed, link.peer)
             answers += self._to_answer(offer, answer)
             if frame.last and answer is not None:
                 self._groups.runners[key].expect(link.peer, offer)
