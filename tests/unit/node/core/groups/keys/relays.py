@@ -20,6 +20,7 @@ from luxrelay.errors import NetError
 from luxrelay.node.core.config import GatewayConfig
 from luxrelay.node.core.feed import CommitFeed, CommitNotice
 from luxrelay.node.core.groups import registry
+from luxrelay.node.core.groups.storage import database
 from luxrelay.node.core.limits import threads
 from luxrelay.node.core.parts import GroupPeers, RelayParts
 from luxrelay.node.net.guarded import Faults
@@ -57,6 +58,8 @@ def without_threads(rng):
         stack.enter_context(patch.object(threads, "start_in_thread", start))
         stack.enter_context(patch.object(trio.to_thread, "run_sync", run_sync))
         stack.enter_context(patch.object(type(DISK), "sync", lambda *_: None))
+        pragmas = *database._PRAGMAS, "synchronous = OFF"
+        stack.enter_context(patch.object(database, "_PRAGMAS", pragmas))
         stack.enter_context(patch.object(Faults, "note", fail))
         stack.enter_context(patch.object(registry, "Coordination", lambda *_: None))
         yield
