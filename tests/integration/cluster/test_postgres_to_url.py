@@ -162,6 +162,23 @@ def test_what_is_erased_during_a_pause_is_not_posted(feed, tmp_path):
     assert set(feed.bodies()[before:]) == {"bob"}
 
 
+def test_a_retried_job_keeps_its_id_and_its_place(feed):
+    feed.receiver.answer = lambda _: (422, {})
+    for text in "refused", "later":
+        feed.client.publish(TOPIC, text, key="order-17")
+    feed.start_worker()
+    wait_for(feed.bodies, "the first job")
+    wait_for(lambda: feed.group()["parkedKeys"], "the parked key")
+    statuses = [503]
+    feed.receiver.answer = lambda _: (statuses.pop() if statuses else 200, {})
+    retry = run_command("group", "retry", TOPIC, "--record-key", "order-17")
+    assert retry.returncode == 0, retry.stderr
+    wait_for(lambda: "later" in feed.bodies(), "the later job")
+
+    assert feed.bodies() == ["refused"] * 3 + ["later"]
+    assert len({each.id for each in feed.receiver.requests}) == 2
+
+
 def chat_lines():
     return list(islice(chat(), int(os.environ.get("LUXRELAY_CHAT_LINES", "1000000"))))
 
