@@ -27,7 +27,7 @@ def _kind_of(seed):
     return OutageHistory if seed % 7 == 6 else History
 
 
-def failures(seeds):
+def failures(seeds, kind=None):
     """Yield what is wrong with each history that breaks a law; they share their stores."""
     with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
         folder = Path(name)
@@ -35,7 +35,7 @@ def failures(seeds):
         stores = [stack.enter_context(closing(each)) for each in opened]
         for seed in seeds:
             (own := folder / str(seed)).mkdir()
-            history = _kind_of(seed)(seed, stores, own)
+            history = (kind or _kind_of(seed))(seed, stores, own)
             try:
                 history.run()
             except Exception as error:  # noqa: BLE001  also a crash of the group is a failure
@@ -45,8 +45,8 @@ def failures(seeds):
                 yield f"seed {seed}: {trace}  after " + "\n  ".join(history.story[-12:])
 
 
-def first_failure(seeds):
-    with closing(failures(seeds)) as found:
+def first_failure(seeds, kind=None):
+    with closing(failures(seeds, kind)) as found:
         return next(found, "")
 
 

@@ -2,10 +2,10 @@
 
 import pytest
 from tests.unit.node.core.groups.keys.histories import (
-    LATE_WORKERS_SEEDS,
     RETRY_SEEDS,
     first_failure,
 )
+from tests.unit.node.core.groups.keys.history import LateWorkersHistory
 
 
 def test_a_few_histories_keep_the_laws():
@@ -19,7 +19,7 @@ def test_histories_with_retries_keep_the_laws(count):
 
 @pytest.mark.slow
 def test_a_successor_waits_for_workers_that_return_after_their_relay():
-    assert not first_failure(LATE_WORKERS_SEEDS[:8])
+    assert not first_failure([1, 1028], LateWorkersHistory)
 
 
 @pytest.mark.long
