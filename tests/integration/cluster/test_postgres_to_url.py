@@ -132,7 +132,7 @@ def test_a_late_commit_is_published_and_a_key_keeps_the_order_of_its_commits(fee
     feed.database.execute(INSERT, ["order-17", None])
     wait_for(lambda: len(feed.bodies()) == 4, "the deletion")
 
-    assert feed.bodies() == ["second number", "first number", '{"status": "paid"}', ""]
+    assert feed.bodies() == ["second number", "first number", '{"status": "paid"}', "null"]
     assert feed.receiver.requests[-1].text("deleted") == "true"
     for row in ("", "{}"), ("é" * 513, "{}"), ("order-17", "x" * 100_001):
         with pytest.raises(psycopg.errors.CheckViolation):

@@ -85,6 +85,17 @@ def test_a_library_verifies_requests_and_text_stays_text(client, receiver, posti
     assert (len({each.id for each in receiver.requests}), len(receiver.connections)) == (3, 1)
 
 
+@pytest.mark.parametrize("options", [(), ("--content-type", "application/LD+JSON; charset=utf-8")])
+def test_a_library_parses_a_deletion_as_json(client, receiver, posting, eventually, options):
+    client.delete(TOPIC, "order")
+    posting(*options)
+    eventually(lambda: receiver.requests)
+
+    (deletion,) = receiver.requests
+    assert Webhook(SECRET).verify(deletion.body, deletion.headers) is None
+    assert (deletion.body, deletion.text("deleted")) == (b"null", "true")
+
+
 def test_only_a_senders_own_repeat_has_the_same_id(relay, client, receiver, posting, eventually):
     """Each copy goes to a new group, as if the first had forgotten the id."""
     with Client(connect(relay.stand.address, relay.token), key=SigningKey.generate()) as other:
@@ -201,6 +212,24 @@ def signed(body):
     signature = Webhook(SECRET).sign("1", now, body)
     timestamp = str(int(now.timestamp()))
     return {"webhook-id": "1", "webhook-timestamp": timestamp, "webhook-signature": signature}
+
+
+def test_interim_answers_are_skipped():
+    def answer():
+        with listener.accept()[0] as connection:
+            connection.sendall(
+                b"HTTP/1.1 102 Processing\r\n\r\n"
+                b"HTTP/1.1 103 Early Hints\r\nRetry-After: 9\r\n\r\n"
+                b"HTTP/1.1 201 Created\r\nContent-Length: 2\r\n\r\nok"
+            )
+            with suppress(OSError):
+                while connection.recv(4096):
+                    pass
+
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor() as pool:
+        pool.submit(answer)
+        with closing(Receiver(f"http://127.0.0.1:{listener.getsockname()[1]}", WAIT_S)) as patient:
+            assert patient.post(b"", {}) == (201, "", b"ok")
 
 
 def test_an_answer_that_trickles_ends_at_the_time_limit():

@@ -135,7 +135,7 @@ class Poster:
                 return
             headers = self._webhook.headers(job, int(time.time()))
             try:
-                answer = self._receiver.post(job.payload, headers)
+                answer = self._receiver.post(self._webhook.body(job), headers)
             except (OSError, HTTPException) as error:
                 self._begin_pause(f"does not answer ({clean(error)})", None)
                 continue

@@ -9,7 +9,7 @@ import threading
 from collections import deque
 from collections.abc import Mapping
 from contextlib import suppress
-from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection
 from typing import Final, NamedTuple
 from urllib.parse import quote, urlsplit, urlunsplit
 
@@ -19,6 +19,8 @@ from luxrelay.errors import UsageError
 _BODY_BYTES_MAX: Final = 64 * 1024
 """How much of an answer is read; a longer one costs its connection."""
 _ENDED: Final = ConnectionError, ssl.SSLError
+_INTERIM: Final = range(102, 200)
+"""The statuses that another follows; after 101 the connection carries no HTTP any more."""
 
 
 class Answer(NamedTuple):
@@ -86,6 +88,7 @@ class Receiver:
         self, connection: HTTPConnection, body: bytes, headers: Mapping[str, str]
     ) -> Answer:
         is_reusable = False
+        connection.response_class = _FinalResponse
         try:
             if connection.sock is None:
                 connection.connect()
@@ -104,6 +107,17 @@ class Receiver:
                 self._idle.append(connection)
             else:
                 connection.close()
+
+
+class _FinalResponse(HTTPResponse):
+    """Skips interim answers such as 102 and 103; `http.client` skips only 100."""
+
+    def begin(self) -> None:
+        """Read the status and the headers of the final answer."""
+        super().begin()
+        while self.status in _INTERIM:
+            self.headers = None  # type: ignore[assignment]  # as before the first call
+            super().begin()
 
 
 class _Deadline:

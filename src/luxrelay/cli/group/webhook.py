@@ -1,4 +1,4 @@
-"""The secrets and the headers with which a job is posted, as Standard Webhooks 1.0 defines them."""
+"""The secrets, body and headers with which a job is posted, as Standard Webhooks 1.0 defines them."""
 
 import hashlib
 import hmac
@@ -55,10 +55,18 @@ class Webhook(NamedTuple):
     secrets: Sequence[bytes]
     content_type: str
 
+    def body(self, job: TopicMessage) -> bytes:
+        """Return the payload, or JSON's ``null`` for a deletion that is posted as JSON.
+
+        An empty body is no JSON, so the standard's libraries would fail on each deletion.
+        """
+        media_type = self.content_type.partition(";")[0].strip().lower()
+        return b"null" if job.deleted and media_type.endswith(("/json", "+json")) else job.payload
+
     def headers(self, job: TopicMessage, now_s: int) -> dict[str, str]:
         """Return the headers of one request, with a signature for each secret."""
         request_id = _request_id(job)
-        signed = f"{request_id}.{now_s}.".encode() + job.payload
+        signed = f"{request_id}.{now_s}.".encode() + self.body(job)
         signatures = [
             b64encode(hmac.digest(each, signed, "sha256")).decode() for each in self.secrets
         ]
