@@ -124,11 +124,6 @@ def member_name(process: str, unique: str) -> str:
     return re.sub(r"[^A-Za-z0-9._-]", "-", f"{process}.{unique}")[-64:]
 
 
-def knows_envelopes(member: str) -> bool:
-    """Return whether a member removes envelopes; one with no name or a random one may not."""
-    return re.fullmatch(r"([0-9a-f]{32})?", member) is None
-
-
 class Blocked(NamedTuple):
     """A group can neither deliver nor finish a message; in an ordered group its sender waits."""
 
