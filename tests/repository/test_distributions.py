@@ -25,10 +25,11 @@ NEED_MORE = {
 """Commands that the base alone does not have."""
 IMPORT_ALL = """
 import importlib, pkgutil, pydoc, luxrelay
+optional = "bus.rules.structure_batch", "bus.proofs.merkle", "client.arrow."
 for part in ("bus", "channel", "client"):
     package = importlib.import_module(f"luxrelay.{part}")
     for found in pkgutil.walk_packages(package.__path__, f"luxrelay.{part}."):
-        if found.name not in ("luxrelay.bus.rules.structure_batch", "luxrelay.bus.proofs.merkle"):
+        if not found.name.removeprefix("luxrelay.").startswith(optional):
             importlib.import_module(found.name)
 pydoc.render_doc(luxrelay)
 """
