@@ -1,4 +1,4 @@
-"""The secrets, body and headers with which a job is posted, as Standard Webhooks 1.0 defines them."""
+"""The secrets and the request with which a job is posted, as Standard Webhooks 1.0 defines them."""
 
 import hashlib
 import hmac
