@@ -189,8 +189,9 @@ class _Running:
     def __init__(self, jobs: AsyncSubscriber, rules: JobRules, run: WorkerRun) -> None:
         member = jobs._reader  # noqa: SLF001
         assert isinstance(member, GroupMember)
-        member.use_slots(run.concurrency)
-        self.member = member
+        self._member = member
+        self.holdings = member.holdings
+        self.holdings.prefetch.slots = run.concurrency
         self._rules, self._run = rules, run
         self._warn_at: float | None = None
         self._attempts: dict[int, tuple[Job, float, _Abandon]] = {}
@@ -211,7 +212,7 @@ class _Running:
         if self._attempts.pop(id(job), None) is None:
             self._await_abandoning()
         elif now - began < self._rules.timeout_s:
-            self.member.finish(job._leased, now)  # noqa: SLF001
+            self.holdings.finish(job._leased, now)  # noqa: SLF001
         else:  # a blocked event loop has kept the supervisor out
             self._rules.time_out(job)
 
@@ -248,7 +249,7 @@ class _Running:
 
     def supervise(self) -> float:
         """Fail jobs at their time limit, keep the others; return the seconds to the next call."""
-        every_s, now = self.member.ack_wait_s / 4, time.monotonic()
+        every_s, now = self._member.ack_wait_s / 4, time.monotonic()
         with self._ending:
             for job, began, abandon in list(self._attempts.values()):
                 is_late = now - began >= self._rules.timeout_s
@@ -391,7 +392,7 @@ def work(
         else:
             running.finish(job, began)
 
-    _Threads(jobs, handle, run, running.member.take_ready).run(running.supervise)
+    _Threads(jobs, handle, run, running.holdings.take_ready).run(running.supervise)
 
 
 def serve(
@@ -543,7 +544,7 @@ async def work_async(
             await handle(job, scope.cancel)
 
     each = handle_in_time if rules.timeout_s < math.inf else handle
-    await _in_tasks(jobs, each, run, running.supervise, running.member.take_ready)
+    await _in_tasks(jobs, each, run, running.supervise, running.holdings.take_ready)
 
 
 async def serve_async(

@@ -67,7 +67,7 @@ async def joined(*, leases=True, slots=0, **options):
     relay.leases = leases
     core, _ = await opened(relay)
     member = await reading(core, TOPIC, group="workers", **options)
-    member.use_slots(slots)
+    member.holdings.prefetch.slots = slots
     return relay, member
 
 
@@ -156,8 +156,8 @@ async def test_a_thread_begins_nothing_of_an_overdue_lease_while_the_loop_is_blo
     relay, member = await joined(in_flight_max=256, slots=1)
     relay.lease("abc")
     await take(member)
-    assert member.take_ready(trio.current_time() + 0.1).index == 1
-    assert member.take_ready(trio.current_time() + 1) is None
+    assert member.holdings.take_ready(trio.current_time() + 0.1).index == 1
+    assert member.holdings.take_ready(trio.current_time() + 1) is None
 
 
 @virtual

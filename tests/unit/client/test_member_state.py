@@ -57,7 +57,7 @@ async def test_a_call_that_waits_keeps_the_window_open():
 @virtual
 async def test_a_worker_asks_for_a_job_for_each_free_slot():
     relay, _, member = await joined(1, in_flight_max=64)
-    member.use_slots(64)
+    member.holdings.prefetch.slots = 64
     await take(member)
     assert relay.frames[-1]["window"] == 64
 
@@ -65,7 +65,7 @@ async def test_a_worker_asks_for_a_job_for_each_free_slot():
 @virtual
 async def test_the_wait_for_a_far_relay_does_not_count_as_work():
     relay, lane, member = await joined(in_flight_max=2)
-    member.use_slots(2)
+    member.holdings.prefetch.slots = 2
     for _ in range(20):
         await lane.publish(b"quick")
         (await take(member)).ack()
@@ -77,7 +77,7 @@ async def test_the_wait_for_a_far_relay_does_not_count_as_work():
 @virtual
 async def test_a_slow_job_pauses_the_member_and_releases_those_behind_it():
     relay, _, member = await joined(30)
-    while not member._queue.ready:  # fast jobs open the window
+    while not member.holdings.queue.ready:  # fast jobs open the window
         last = await take(member)
     await trio.sleep(1)
     assert (phase(member), windows(relay)[-1]) == ("PAUSED", False)

@@ -11,10 +11,19 @@ from luxrelay.client.core.message import DONE, BoundMessage
 from luxrelay.client.group import milliseconds
 
 
-class _Settler(Protocol):
-    """What a job needs of its member."""
+class SavingMember(Protocol):
+    """What jobs need of their member."""
 
+    ack_wait_s: float
+    closed: bool
     block_on: Callable[[Callable[[], Coroutine[Any, Any, None]]], None]
+
+    async def ack(self) -> None:
+        """Wait until the relay has saved all acknowledgements."""
+
+
+class _Settler(Protocol):
+    """What a job needs of its member's `Holdings`."""
 
     def acknowledge(self, job: LeasedJob) -> None: ...
 
@@ -26,14 +35,13 @@ class _Settler(Protocol):
 
     def holds(self, job: LeasedJob) -> bool: ...
 
-    async def ack(self) -> None: ...
-
 
 @dataclass(slots=True, weakref_slot=True, eq=False)
 class MemberHandle:
     """Lives as long as the application refers to a job of a member; many jobs share one."""
 
-    member: _Settler
+    member: SavingMember
+    holdings: _Settler
 
 
 class Job(BoundMessage):
@@ -47,7 +55,7 @@ class Job(BoundMessage):
     _leased: LeasedJob
 
     @property
-    def _member(self) -> _Settler:
+    def _member(self) -> SavingMember:
         return self._handle.member
 
     def ack(self, *, wait: bool = False) -> Awaitable[None]:
@@ -55,34 +63,36 @@ class Job(BoundMessage):
         if wait:
             self._member.block_on(self._ack_durably)
         else:
-            self._member.acknowledge(self._leased)
+            self._handle.holdings.acknowledge(self._leased)
         return DONE
 
     async def _ack_durably(self) -> None:
-        self._member.acknowledge(self._leased)  # only here, so that a refused wait finishes nothing
+        self._handle.holdings.acknowledge(
+            self._leased
+        )  # only here, so that a refused wait finishes nothing
         await self._member.ack()
 
     def nak(self, delay_s: float = 0.0, error: str = "") -> Awaitable[None]:
         """See `TopicMessage.nak`."""
-        self._member.fail(self._leased, milliseconds(delay_s, "delay_s"), _short(error))
+        self._handle.holdings.fail(self._leased, milliseconds(delay_s, "delay_s"), _short(error))
         return DONE
 
     def in_progress(self) -> Awaitable[None]:
         """See `TopicMessage.in_progress`."""
-        self._member.progress(self._leased)
+        self._handle.holdings.progress(self._leased)
         return DONE
 
     def reject(self, error: str = "") -> Awaitable[None]:
         """See `TopicMessage.reject`."""
-        self._member.fail(self._leased, None, _short(error))
+        self._handle.holdings.fail(self._leased, None, _short(error))
         return DONE
 
     def _release(self) -> None:
-        self._member.release(self._leased)
+        self._handle.holdings.release(self._leased)
 
     def _is_held(self) -> bool:
         """Return False once it is settled, or the relay has taken it back."""
-        return self._member.holds(self._leased)
+        return self._handle.holdings.holds(self._leased)
 
 
 set_handle: Final[Callable[[Job, MemberHandle], None]] = vars(Job)["_handle"].__set__

@@ -1,0 +1,36 @@
+"""`Wakeup`: when the application's threads wake a member's loop, which costs more than a job."""
+
+import math
+from collections.abc import Callable
+
+
+class Wakeup:
+    """Joins the wishes of many threads into one call of ``callback`` on the loop."""
+
+    def __init__(self, callback: Callable[[], None]) -> None:
+        self._callback = callback
+        self.schedule: Callable[[], None] = lambda: None
+        """Has the loop call `on_loop`; the member sets it when it opens."""
+        self.is_scheduled = False
+        self.linger_until = math.inf
+        """When the acknowledgements are sent that have come by then."""
+        self.acks_that_wake = 1
+        """The first starts the wait for others, and half a window ends it."""
+        self.has_run_dry = False
+        """An acknowledgement has left no job to begin, so it does not wait for others."""
+
+    def from_thread(self) -> None:
+        """Wake the loop soon."""
+        if not self.is_scheduled:
+            self.is_scheduled = True
+            self.schedule()
+
+    def on_loop(self) -> None:
+        """Do it now."""
+        self.is_scheduled = False
+        self._callback()
+
+    def linger(self, until: float, window: int) -> None:
+        """Let acknowledgements wait until a time; with infinity, the next one wakes the loop."""
+        self.linger_until = until
+        self.acks_that_wake = 1 if until == math.inf else (window + 1) // 2
