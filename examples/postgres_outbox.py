@@ -5,6 +5,7 @@ ids, and a transaction that commits late is still found; a cursor on ``number`` 
 Run it under a supervisor: it ends when the database or the relays stay away.
 """
 
+import signal
 import sys
 import time
 
@@ -13,19 +14,24 @@ import psycopg
 from luxrelay import Client
 
 TOPIC = "/shop/1/orders"
+SILENCE_S = 90
 BATCH = "SELECT number, id::text, key, payload FROM outbox ORDER BY number LIMIT 1000"
 LOCK = "SELECT pg_try_advisory_lock('outbox'::regclass::oid::bigint)"
 
 with psycopg.connect(sys.argv[1], autocommit=True, client_encoding="utf8") as database:
     # One publisher at a time keeps each key in order, and the others wait here. The server ends
     # the session of one that is frozen or cut off, which frees the lock.
-    database.execute("SET idle_session_timeout = '90s'")
+    database.execute(f"SET idle_session_timeout = '{SILENCE_S}s'")
     while database.execute(LOCK).fetchone() != (True,):
         time.sleep(1)  # a statement that waited for the lock would keep VACUUM from freeing rows
     time.sleep(1)  # records are ordered by time, and the last publisher's clock may be a bit ahead
 
     with Client(key="outbox.pem") as client:
         while True:
+            # The system ends this process before it can lose the lock by silence. Otherwise one
+            # that was frozen or cut off would publish its old rows after its successor's.
+            if sys.platform != "win32":
+                signal.alarm(SILENCE_S)
             rows = database.execute(BATCH).fetchall()
             if not rows:
                 time.sleep(0.2)

@@ -7,6 +7,7 @@
 import json
 import os
 import shlex
+import signal
 import subprocess
 import sys
 import time
@@ -66,8 +67,10 @@ class Feed:
         words = shlex.split(line.replace("webhook.secret", str(self._folder / "webhook.secret")))
         self._end_later(ForkedCommand(words[1:], self._folder / "log", dict(os.environ)))
 
-    def start_publisher(self):
-        line = [sys.executable, ROOT / "examples/postgres_outbox.py", self._url]
+    def start_publisher(self, silence_s=90):
+        source = (ROOT / "examples/postgres_outbox.py").read_text()
+        source = source.replace("SILENCE_S = 90", f"SILENCE_S = {silence_s}")
+        line = [sys.executable, "-c", source, self._url]
         return self._end_later(subprocess.Popen(line, cwd=self._folder))
 
     def _end_later(self, process):
@@ -137,6 +140,29 @@ def test_a_late_commit_is_published_and_a_key_keeps_the_order_of_its_commits(fee
     for row in ("", "{}"), ("é" * 513, "{}"), ("order-17", "x" * 100_001):
         with pytest.raises(psycopg.errors.CheckViolation):
             feed.database.execute(INSERT, row)
+
+
+def test_a_frozen_publisher_publishes_nothing_after_its_successor(feed):
+    frozen = feed.start_publisher(silence_s=10)
+    blocker = feed.session()
+    blocker.execute("LOCK outbox")
+    blocker.execute(INSERT, ["order-17", "paid"])
+    wait_for(lambda: feed.count("pg_locks WHERE NOT granted"), "the query for a batch")
+    frozen.send_signal(signal.SIGSTOP)
+    blocker.commit()  # the row waits in the frozen publisher's socket
+    feed.database.execute(INSERT, ["order-17", "shipped"])
+    feed.start_publisher()
+    wait_for(lambda: not feed.count("outbox"), "the successor")
+    feed.database.execute(INSERT, ["order-17", "delivered"])
+    wait_for(lambda: not feed.count("outbox"), "the newest change")
+    frozen.send_signal(signal.SIGCONT)
+    frozen.wait(180)
+
+    def changes():
+        return [each.text for each in feed.client.history(TOPIC, key="order-17")]
+
+    wait_for(lambda: "delivered" in changes(), "the history")
+    assert changes() == ["paid", "shipped", "delivered"]
 
 
 def test_what_is_erased_during_a_pause_is_not_posted(feed, tmp_path):
