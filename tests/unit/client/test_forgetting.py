@@ -383,3 +383,14 @@ def test_thousands_of_gaps_give_a_few_lines(caplog):
     assert ("quota" in first, first.endswith(r"(/shop/1/\x1b[2J)")) == (True, True)
     assert second.endswith("(/shop/1/1000)")
     assert "2,990 more gaps (evicted)" in last
+
+
+def test_erasures_are_counted_apart_and_hide_no_eviction(caplog):
+    log = EventLog(B)
+    with caplog.at_level(logging.WARNING):
+        for seq in range(1, 5):
+            log(Gap(LANE, seq, seq, "evicted", B, erased=seq < 4))
+        log(Live())
+    erasure, eviction, counts = caplog.messages
+    assert ("erased by" in erasure, "quota" in eviction) == (True, True)
+    assert counts == f"not shown: 2 more gaps (erased) ({B})"

@@ -121,7 +121,8 @@ class EventLogLimiter:
         key: tuple[object, str]
         if isinstance(event, Gap):
             known = event.expired or event.reason in {"missing", "coming", "unverifiable"}
-            key = event.topic or event.parent_id, f"gaps ({event.reason})" if known else "gaps"
+            reason = "erased" if event.erased else event.reason
+            key = event.topic or event.parent_id, f"gaps ({reason})" if known else "gaps"
         elif isinstance(event, Beyond):
             kind = "restarted lanes" if event.anew else "lanes in which the relay is behind"
             key = event.namespace_id, kind
