@@ -105,6 +105,8 @@ class _Call[Result]:
         self._function = function
         self._scope: anyio.CancelScope | None = None
         self._cancelled = False
+        self.is_over = False
+        """Whether the function has ended, or will never begin."""
         self.ended = ThreadWakeup()
         self.results: list[Result] = []
         self.error: BaseException | None = None
@@ -119,12 +121,18 @@ class _Call[Result]:
         except BaseException as error:  # noqa: BLE001 - raised in the caller's thread
             self.error = error
         finally:
-            self.ended.set()
+            self._end()
 
     def cancel(self) -> None:
         self._cancelled = True
-        if self._scope is not None:
+        if self._scope is None:
+            self._end()
+        else:
             self._scope.cancel()
+
+    def _end(self) -> None:
+        self.is_over = True
+        self.ended.set()
 
 
 class LoopThread:
@@ -189,8 +197,12 @@ class LoopThread:
                     raise LoopBlockedError  # noqa: TRY301
                 if not polls and blocked_s < math.inf:
                     self.soon(self._count_turn)
-        except BaseException:
+        except BaseException as error:
             self.soon(call.cancel)
+            # Until the loop has cancelled it, a call can still queue its message, which would then
+            # follow those that the caller sends next.
+            if not (call.is_over or self._ended or isinstance(error, LoopBlockedError)):
+                call.ended.wait(POLL_S)
             raise
         if not call.results:
             raise call.error or LoopEndedError
