@@ -4,6 +4,7 @@ Arrow has many layouts for the same values, and pandas, Polars and DuckDB each p
 its functions take them all, so they are converted once, here.
 """
 
+import sys
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -46,7 +47,8 @@ def sent_columns(given: Any) -> pa.Table:
         if name in columns:
             what = f"two columns could each be the {name}"
             raise ClientArgumentError(what, where=where, hint="select one")
-        chunks = values.chunks or [pa.nulls(0)]
+        # A column without a value has a guessed type: a float in pandas, an integer in DuckDB.
+        chunks = values.chunks if values.null_count < len(values) else [pa.nulls(len(values))]
         try:
             columns[name] = pa.chunked_array([_plain(x, _CONVERSIONS[name]) for x in chunks])
         except TypeError as error:
@@ -62,10 +64,18 @@ def _table(given: Any) -> pa.Table:
     if isinstance(given, pa.Table):
         return given
     try:
-        return pa.table(given)
+        return pa.table(_without_other_columns(given))
     except (TypeError, ValueError, pa.ArrowException) as error:
         what = f"this {type(given).__name__} cannot be read as an Arrow table: {error!s:.200}"
         raise ClientArgumentError(what, where="table", hint="give a pyarrow.Table") from error
+
+
+def _without_other_columns(given: Any) -> Any:
+    """Drop the ignored columns of a pandas frame, since Arrow cannot convert all objects."""
+    pandas = sys.modules.get("pandas")
+    if pandas is None or not isinstance(given, pandas.DataFrame):
+        return given
+    return given.loc[:, [str(name).lower() in _CONVERSIONS for name in given.columns]]
 
 
 def _plain(values: pa.Array, convert: _Conversion) -> pa.Array:
@@ -132,12 +142,21 @@ def _pairs(lists: pa.Array) -> tuple[np.ndarray, pa.Array, pa.Array]:
         lists = lists.cast(pa.large_list(pa.struct([lists.type.key_field, lists.type.item_field])))
     if not _is_of(lists, _LISTS):
         raise TypeError
-    pairs = lists.flatten()
-    if not pa.types.is_struct(pairs.type) or pairs.type.num_fields != 2:
-        raise TypeError
-    names, texts = (_plain(each, _bytes) for each in pairs.flatten())
+    names, texts = (_plain(each, _bytes) for each in _halves(lists.flatten()))
     counts = np.asarray(pc.list_value_length(lists).fill_null(0), np.int64)
     return counts, names.fill_null(b""), texts  # an empty name is refused with its row
+
+
+def _halves(pairs: pa.Array) -> list[pa.Array]:
+    """Return the names and the values of pairs; pandas keeps a map's as tuples, which are lists."""
+    if pa.types.is_null(pairs.type):
+        return [pairs, pairs]
+    if pa.types.is_struct(pairs.type) and pairs.type.num_fields == 2:
+        return list(pairs.flatten())
+    if pa.types.is_list(pairs.type) and np.all(np.asarray(pc.list_value_length(pairs)) == 2):
+        both = pairs.flatten()
+        return [both[::2], both[1::2]]
+    raise TypeError
 
 
 def _fields(structs: pa.Array) -> tuple[np.ndarray, pa.Array, pa.Array]:

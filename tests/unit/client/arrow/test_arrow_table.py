@@ -97,6 +97,16 @@ def test_tables_of_other_libraries_are_taken():
         assert records(table) == expected(ROWS)
 
 
+def test_a_table_that_has_passed_through_pandas_gives_the_same_records():
+    frame = table_of(ROWS).to_pandas()
+    bare = [("one", {}, None, None, False)]
+
+    assert records(frame) == expected(ROWS)
+    assert records(frame.iloc[3:]) == expected(ROWS[3:])
+    assert records(frame.assign(note=[1, "a", {}, (), object()])) == expected(ROWS)
+    assert records(table_of(bare).to_pandas().assign(key=float("nan"))) == expected(bare)
+
+
 def test_columns_of_nulls_and_other_columns_say_nothing():
     nulls = dict.fromkeys((*NAMES[1:], "delay_s", "key_order"), (None,))
     assert records({"Payload": ["a"], "seq": [7], **nulls}) == [(b"a", {}, None, None, False, 0)]
@@ -160,6 +170,7 @@ def test_a_bad_row_is_named_before_any_record_is_given(column, value, says):
         ({"payload": ["a"], "id": [1]}, "int64, not string.*'id'"),
         ({"payload": ["a"], "attributes": [{"a": 1}]}, "not a map of strings"),
         ({"payload": ["a"], "attributes": [["a"]]}, "not a map of strings"),
+        ({"payload": ["a"], "attributes": [[["a"], ["b", "c", "d"]]]}, "not a map of strings"),
         ({"payload": ["a"], "deleted": [1]}, "not bool"),
         ({"payload": [""], "deleted": [True]}, "a deletion needs a key"),
         ({"payload": ["a"], "key": ["a"], "KEY": ["b"]}, "two columns"),
