@@ -180,6 +180,7 @@ async def test_a_new_stream_repeats_a_nak_that_the_relay_may_not_have(fate):
     relay, member = await joined(in_flight_max=16)
     relay.lease("a")
     job = await take(member)
+    await trio.sleep(0.2)  # the stream's first report is confirmed in any order of the tasks
     relay.saves = fate == "saved"
     job.nak(5)
     if fate == "delivered again":

@@ -52,10 +52,9 @@ class Timestamps:
         checked_at, checked_lead_ms = self._checked
         if now - checked_at < _CHECKED_S and abs(lead_ms - checked_lead_ms) <= STEP_MS:
             return False
-        if self._is_doubtful(relay_index):
-            return True
-        self._checked = now, lead_ms
-        return False
+        is_due = self._is_doubtful(relay_index)
+        self._checked = -math.inf if is_due else now, lead_ms
+        return is_due
 
     def _is_doubtful(self, relay_index: int) -> bool:
         clocks = self._core.clocks
