@@ -1,5 +1,6 @@
 """Groups that are ordered by key, and a start at a time, through the client and the command."""
 
+import shutil
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -19,6 +20,7 @@ from luxrelay.node.core.groups import runner
 from luxrelay.node.core.groups.keys import parked_jobs, parks
 from luxrelay.node.core.groups.waiting import jobs as waiting
 from luxrelay.node.health.groups import group_problems
+from luxrelay.node.store.durability import copies
 
 from .conftest import PARENT, TOPIC, now_ms
 from .test_consumer_groups import DEAD, PRIVATE, WAIT_S, delivered, one, relays  # noqa: F401
@@ -65,6 +67,27 @@ def park(shop, jobs, eventually, error=""):
 def has_nothing_else(shop, jobs):
     shop.client.publish(TOPIC, "no key")
     return finish(jobs, 1) == ["no key"]
+
+
+@pytest.mark.parametrize(("is_restored", "attempts"), [(True, [2, 2, 1]), (False, [1, 1, 1])])
+def test_a_restored_relay_without_peers_marks_what_may_have_run(shop, is_restored, attempts):
+    relay = shop.relay
+    with worker(shop):
+        pass
+    publish(shop, "a0", "a1")
+    relay.stand.stop()
+    copies.claim(relay.folder / "store")
+    if is_restored:
+        shutil.copytree(relay.folder.rename(relay.folder.with_name("backup")), relay.folder)
+    relay.start()
+
+    publish(shop, "a2")
+    seen = []
+    with worker(shop) as jobs:
+        for _ in attempts:
+            (job := one(jobs)).ack(wait=True)
+            seen.append(job.attempt)
+    assert seen == attempts
 
 
 def test_a_parked_key_waits_on_disk_through_a_restart_and_its_retry_runs_first(shop, eventually):

@@ -184,6 +184,11 @@ class RelayStore(StoreReading):
             for _ in range(STEPS_AT_OPENING):
                 count_some(self._ledger.slices)
 
+    @property
+    def gone_back_ms(self) -> int:
+        """When the store was opened, if it was then a copy or had lost data; otherwise 0."""
+        return self._horizons.opened_ms if self._has_gone_back else 0
+
     def _index_letters(self) -> None:
         """Build the index for erasures, unless the disk refuses writes: reads do not need it."""
         try:
