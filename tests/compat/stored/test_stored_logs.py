@@ -7,7 +7,7 @@ import pytest
 
 from luxrelay.client import Client
 
-from .recorded import stored_since
+from .recorded import releases_since, stored_since
 
 pytestmark = [
     pytest.mark.slow,
@@ -98,7 +98,7 @@ def test_the_archive_keeps_its_order(expected, cli):
     assert [each["text"] for each in room] == ["after", "before", "of bob"]
 
 
-def test_attempts_waits_and_a_retry_go_on(gateway, cli):
+def test_attempts_waits_and_a_retry_go_on(stored, gateway, cli):
     """The retry runs only in the group that failed, and is not made again."""
     retry = ("group", "retry", JOBS, "--all", "--json", "--gateway", gateway)
     assert json.loads(cli(*retry))["retried"] == []
@@ -109,9 +109,11 @@ def test_attempts_waits_and_a_retry_go_on(gateway, cli):
             assert member.receive(1) is None
             return {(each.text, each.attempt) for each in jobs}
 
+    # A fixture is a restored copy. Stores that can tell so mark the jobs that may have run since.
+    attempt = 2 if stored.release in releases_since("e0d429f9") else 1
     with Client(gateway) as client:
         client.publish(JOBS, "last")
-        assert take(client, "packers", 3) == {("soon", 2), ("poison", 1), ("last", 1)}
+        assert take(client, "packers", 3) == {("soon", 2), ("poison", attempt), ("last", 1)}
         assert take(client, "auditors", 1) == {("last", 1)}
     groups = json.loads(cli("group", "list", "--json", "--gateway", gateway))
     assert {each["group"]: each["delayed"] for each in groups} == {"auditors": 0, "packers": 1}
