@@ -121,7 +121,7 @@ class _FinalResponse(HTTPResponse):
 
 
 class _Deadline:
-    """Ends a socket's waits after some seconds in all; its own timeout starts anew at each byte."""
+    """Ends a socket's waits after some seconds in all; its own timeout restarts at each byte."""
 
     def __init__(self, stream: socket.socket, seconds: float) -> None:
         self._stream = stream
