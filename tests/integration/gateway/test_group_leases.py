@@ -5,12 +5,14 @@ from group_files import read_group
 
 from luxrelay import Group
 from luxrelay.bus import MsgHeader
+from luxrelay.bus.erasure.listing import ListedMessage, encode_lists
+from luxrelay.bus.erasure.orders import Order, OrderScope
 from luxrelay.bus.model.groups import id_of_job
 from luxrelay.bus.records.envelope import MessageEnvelope, wrap
 from luxrelay.bus.records.fields import encode_fields
 from luxrelay.bus.records.pack import new_pack
 
-from .conftest import TOPIC
+from .conftest import PARENT, TOPIC, now_ms
 from .test_consumer_groups import PRIVATE, delivered, one, relays  # noqa: F401
 from .test_group_keys import finish, has_nothing_else, park, publish, shop, worker  # noqa: F401
 
@@ -59,6 +61,38 @@ def test_a_record_that_a_member_names_holds_the_older_jobs_of_its_key(relays):
     assert delivered(member, 1)[0]["contentId"] == "0x" + old_b.hex()
     member.send(type="report", ack=[running])
     assert delivered(member, 1)[0]["contentId"] == "0x" + old_a.hex()
+
+
+@pytest.mark.parametrize("is_record", [False, True], ids=["message", "record"])
+@pytest.mark.parametrize(
+    ("erased_by", "free"), [("key", ["b1", "none"]), ("id", ["none"]), ("lane", ["none"])]
+)
+def test_an_erased_job_holds_its_key_at_a_new_coordinator(shop, erased_by, free, is_record):
+    relay, store = shop.relay, shop.relay.stand.store
+    if is_record:
+        (signed,) = relay.publish(new_pack(([b"a0"], [encode_fields(key="a")])))
+    else:
+        (signed,) = relay.publish(wrap(b"a0", MessageEnvelope(key="a")))
+    header = MsgHeader.decode(signed.header)
+    running = id_of_job(header.content_id, 0 if is_record else None)
+    (listing,) = encode_lists([ListedMessage.of(header, int(is_record))])
+    order = {
+        "key": Order.of_record_key(PARENT, "a", header.timestamp)._replace(listing=listing),
+        "id": Order(OrderScope.MESSAGE, header.content_id, now_ms(), slot=header.message_id),
+        "lane": Order(OrderScope.LANE, header.namespace_id, now_ms()),
+    }[erased_by]
+    store.eraser.enforce([order])
+    store.eraser.sweep([order])
+    publish(shop, "b1", "a1")
+    shop.client.publish(TOPIC, "none")
+
+    member = relay.socket(ordered="key", member="w", holding=[running.hex()])
+    with worker(shop) as jobs:
+        assert sorted(finish(jobs, len(free))) == free
+        assert has_nothing_else(shop, jobs)
+        member.send(type="report", ack=[running.hex()])
+        held = sorted({"a1", "b1"}.difference(free))
+        assert sorted(finish(jobs, len(held))) == held
 
 
 def test_a_members_name_is_saved_before_its_join_is_confirmed(relays):

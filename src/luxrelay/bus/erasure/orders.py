@@ -424,6 +424,13 @@ class Erasures:
         """
         return some_id in self._ids or self.lists(some_id)
 
+    def may_cover(self, some_id: bytes, parent: bytes) -> bool:
+        """Return whether an order may cover a message or a record of which only the id is known."""
+        has_wide_orders = parent in self._topics or self._lanes or self._senders or self.unplaced
+        return (
+            bool(has_wide_orders) or some_id[INDEX_BYTES:] in self._related or self.lists(some_id)
+        )
+
     def lists(self, some_id: bytes) -> bool:
         """Return whether the order for a record key lists the message or the record with an id."""
         pack_id, records = self._listed_packs.get(some_id[INDEX_BYTES:], (b"", 0))

@@ -37,6 +37,7 @@ from luxrelay.node.core.groups.lanes.lane_reader import GroupReader
 from luxrelay.node.core.groups.lanes.lane_table import GroupLaneTable
 from luxrelay.node.core.groups.lanes.schedule import ReadSchedule
 from luxrelay.node.core.groups.leases.awaited import AwaitedMembers
+from luxrelay.node.core.groups.leases.held_keys import HeldKeys
 from luxrelay.node.core.groups.leases.lease import lease_s
 from luxrelay.node.core.groups.leases.stale import StaleMembers
 from luxrelay.node.core.groups.letters.retries import Retries
@@ -320,12 +321,11 @@ class GroupMachine:
     def _leased(self, keys: Collection[bytes]) -> set[bytes]:
         """Return those of some ids, lanes or keys of which a member has a job."""
         self.jobs.packs.single_out(self.retry_jobs.by_id)
-        found = set[bytes]()
+        bare_keys = HeldKeys(self.dispatcher.bare.values())
+        found = {each for each in keys if each in bare_keys}
         for lease in (x for member in self.dispatcher.holders() for x in member.jobs.values()):
             found.add(lease.content_id)
-            if isinstance(lease, BareLease):
-                found.add(lease.key or b"")
-            elif isinstance(lease, GroupJob) and self.dispatcher.settings.ordered:
+            if isinstance(lease, GroupJob) and self.dispatcher.settings.ordered:
                 found.add(lease.message.namespace_id)
             elif isinstance(lease, GroupJob) and self.jobs.key_order.records_with(lease, keys):
                 found.update(x for x in keys if self.jobs.key_order.records_with(lease, [x]))
@@ -336,8 +336,8 @@ class GroupMachine:
         dispatcher, retries = self.dispatcher, self.retry_jobs
         if not (dispatcher.bare or dispatcher.behind_leases or retries.keys):
             return False
-        bare_keys = {each.key for each in dispatcher.bare.values()}
-        keys = bare_keys | retries.keys
+        bare_keys = HeldKeys(dispatcher.bare.values())
+        keys = HeldKeys(dispatcher.bare.values(), retries.keys)
 
         def waiting_in(job: GroupJob) -> int:
             if job.content_id in dispatcher.bare:

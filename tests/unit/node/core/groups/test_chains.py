@@ -221,3 +221,12 @@ def test_reading_pauses_only_while_the_waiting_jobs_end_quickly(world, monkeypat
     assert leases(member) == []
     world.run(pace.PAUSE_S / 2)
     assert bool(leases(member)) != is_fast
+
+
+def test_a_job_that_is_erased_before_its_member_returns_still_gets_a_lease():
+    world = World(ordered=True)
+    world.put(A, 1, 2)
+    world.join(0)
+    (first,) = test_state.ids(1)
+    world.group.jobs.close_erased(world.group.jobs[first], world.now)
+    assert list(world.join(0, 1, name="u").jobs) == [first]

@@ -468,6 +468,8 @@ class OpenJobs(dict[ContentId, GroupJob]):
         lane = self.lanes[job.order[1]]
         lane.erased = union(lane.erased, [(job.seq, job.seq)])
         self.close(job.content_id, now)
+        # A member of an earlier coordinator may still name it, and must then get a lease.
+        self.finished.pop(job.content_id, None)
 
     def drop(self, job: GroupJob, now: float) -> GroupLaneState:
         """Remove a job from memory, and return its lane."""

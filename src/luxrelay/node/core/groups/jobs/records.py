@@ -59,6 +59,8 @@ class BareLease(Lease):
     key: bytes | None = None
     """The job's lane or the hash of its record key, as the group is ordered. It is None until it
     has been looked up, and empty if the job has none."""
+    possible_keys: Container[object] | None = None
+    """The keys that it holds instead, if an erasure has removed its own from the store."""
     find_at: float = 0.0
     """When that is tried a second time; 0 before the first."""
 

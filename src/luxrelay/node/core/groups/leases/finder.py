@@ -5,7 +5,7 @@ store is asked for it by its id.
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Container, Iterator
 from functools import partial
 from typing import Final
 
@@ -16,6 +16,7 @@ from luxrelay.bus.model.groups import id_of_job
 from luxrelay.bus.records.pack import INDEX_BYTES, RECORDS_MAX, record_index
 from luxrelay.node.core.groups.jobs.records import BareLease
 from luxrelay.node.core.groups.keys.message_keys import keys_of
+from luxrelay.node.core.groups.leases.held_keys import EVERY_KEY, ErasedKeys
 from luxrelay.node.core.groups.state import GroupMachine
 from luxrelay.node.core.limits.work import WorkerPool
 from luxrelay.node.core.parts import RelayParts
@@ -36,6 +37,7 @@ class LeaseFinder:
         self._parts = parts
         self._work = work
         self._state = state
+        self._topic = topic_namespace(state.topic)
         self._probes_max = VISITOR_PROBES_MAX if is_visitor else PROBES_MAX
 
     @property
@@ -61,19 +63,35 @@ class LeaseFinder:
         for lease in leases:
             if lease.content_id in keys or lease.find_at:
                 lease.key = keys.get(lease.content_id, b"")
+                if not lease.key:
+                    is_stored = lease.content_id in keys
+                    lease.possible_keys = self._keys_if_erased(
+                        lease.content_id, is_stored=is_stored
+                    )
             else:  # this relay may be behind the coordinator that has handed it out
                 lease.find_at = trio.current_time() + self._parts.config.gap_wait_ms / 1000
 
+    def _keys_if_erased(self, job_id: ContentId, *, is_stored: bool) -> Container[object] | None:
+        """Return the keys that a job may have had; None if no erasure can have removed its key."""
+        store, settings = self._parts.store, self._state.dispatcher.settings
+        orders = store.erasures
+        # The hash in an order is not that of a group which keeps senders apart.
+        if orders.lists(job_id) and settings.by_key and not settings.ids_per_sender:
+            return ErasedKeys(orders, self._topic)
+        if is_stored:  # the other records of its pack are
+            return EVERY_KEY if orders.names_id(job_id) else None
+        is_deleted = store.config.cut_offs.of(self._topic).table_ms > 0
+        return EVERY_KEY if is_deleted or orders.may_cover(job_id, self._topic) else None
+
     def _keys(self, ids: Collection[ContentId]) -> dict[ContentId, bytes]:
         store = self._parts.store
-        topic = topic_namespace(self._state.topic)
         by_ending = defaultdict[bytes, list[ContentId]](list)
         for each in ids:
             by_ending[each[INDEX_BYTES:]].append(each)
         found = {}
         for message in _messages_of(store, [x[0] for x in by_ending.values()], self._probes_max):
             header = message.header
-            if store.head(header.namespace_id).parent == topic and (
+            if store.head(header.namespace_id).parent == self._topic and (
                 key_of := self._key_of(message)
             ):
                 for each in by_ending[header.content_id[INDEX_BYTES:]]:
