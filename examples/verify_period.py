@@ -1,4 +1,4 @@
-"""Check the export of a period without LuxRelay, by docs/reference/seals.md.
+"""Check the export of a period without LuxRelay, by vectors/seals/FORMAT.md.
 
 Usage: ``python verify_period.py FILE TOPIC SINCE UNTIL SIGNER...``, with times such as
 2027-03-01T00:00Z. A signer is a relay's peer id, or several with commas of which any will do.

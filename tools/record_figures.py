@@ -31,7 +31,6 @@ PAGES: Final = (
     FIGURES.with_name("performance.md"),
     ROOT / "README.md",
     RESULTS.with_name("figures.md"),
-    ROOT / "docs" / "how-to" / "sizing.md",
 )
 BLOCK: Final = re.compile(r"<!-- figures: ([\w-]+) -->\n.*?<!-- /figures -->", re.DOTALL)
 VALUE: Final = re.compile(r"<!-- (figure|ratio): ([\w-]+)/(.+?) -->.*?<!-- /\1 -->")

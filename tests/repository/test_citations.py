@@ -28,7 +28,6 @@ NO_CITATIONS = {
     ("docs/development/decisions/protocol.md", r"\(P[1-7](?: of gossipsub|, P3b)?\)"): "the same",
     ("src/luxrelay/sync/rpc/relay_gateway", r"(?://|\"\"\") ?P[1-7]\b"): "the same",
     ("src/luxrelay/bus/crypto/kzg.py", r"\bC1 ‖"): "the first commitment of several",
-    ("docs/reference/keys.md", r"\bC1 ‖"): "the same",
     ("src/luxrelay/base/parsing/text.py", r"\(C0, C1, DEL"): "the control characters of ISO 6429",
 }
 """Beginning of a path, and what there only looks like a citation: why."""

@@ -1,6 +1,6 @@
 """Writes vectors/seals and examples/period.proof: `python tests/support/seal_vectors.py`.
 
-Each expected exit code is written down from docs/reference/seals.md, and not computed.
+Each expected exit code is written down from vectors/seals/FORMAT.md, and not computed.
 """
 
 import json

@@ -12,7 +12,7 @@ All big-endian. Identities are unique and in ascending byte order. An absent tok
 32 zero bytes. customData is a CBOR map (`luxrelay.bus.policies.cbor`), or no bytes if there are no
 parameters, because an empty map would be a second encoding of the same policy.
 
-Source: LP-6410 §3; docs/reference/fees-and-policies.md; decisions S1, S21, H33.
+Source: LP-6410 §3; vectors/policy/FORMAT.md; decisions S1, S21, H33.
 """
 
 import hashlib

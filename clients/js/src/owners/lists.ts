@@ -1,4 +1,4 @@
-/** The lists of retired keys' messages, which are hash trees; docs/reference/fees-and-policies.md has the format. */
+/** The lists of retired keys' messages, which are hash trees; vectors/owners/FORMAT.md has the format. */
 
 import { sha3_256 } from "#primitives";
 

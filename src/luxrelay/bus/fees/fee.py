@@ -15,7 +15,7 @@ cover its fee proof, so this one does, and a proof moved to another header is wo
 version 1, and for Prepaid also 2: version 1 counts expiresAt in seconds, version 2 in milliseconds
 (S7). ML-DSA does not fit into 1 KiB, so payers and issuers sign with Ed25519 or secp256k1.
 
-Source: LP-6411 §2.9, LP-6422 §4, LP-6442 §3.2, LP-6481; docs/reference/fees-and-policies.md;
+Source: LP-6411 §2.9, LP-6422 §4, LP-6442 §3.2, LP-6481; vectors/fee/FORMAT.md;
 decisions H12, S6, S7.
 """
 

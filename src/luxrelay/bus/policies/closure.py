@@ -9,7 +9,7 @@ It lists content ids and not last sequences, because a writer can sign another c
 sequence. A long list is split into ``count`` parts, and counts only once all of them are there:
 otherwise a relay that has some would refuse the messages that the others list.
 
-Source: docs/reference/fees-and-policies.md.
+Source: vectors/owners/FORMAT.md.
 """
 
 import hashlib

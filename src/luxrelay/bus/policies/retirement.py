@@ -7,7 +7,7 @@
 The root names a list of contents (`id_list.py`), because a key can sign another content for an old
 sequence, with any timestamp. ``lastSeq`` bounds the lane for those who do not have the list.
 
-Source: docs/reference/fees-and-policies.md.
+Source: vectors/owners/FORMAT.md.
 """
 
 import hashlib

@@ -7,7 +7,7 @@
 Entries ascend, so a reader of a lane needs one leaf at a time. A node needs no signature, since its
 parent has its hash. The owner signs one only to give it to a relay ahead of the root.
 
-Source: docs/reference/fees-and-policies.md.
+Source: vectors/owners/FORMAT.md.
 """
 
 import hashlib

@@ -416,7 +416,7 @@ _CONTENTION: Final = ContextRule(
     "other messages with this sequence number take precedence",
     _loses_slot,
 )
-_RATE_WORDS: Final = (Code.RATE_LIMITED, "a rate or quota is used up (LP-6422)")
+_RATE_WORDS: Final = (Code.RATE_LIMITED, "a rate or quota is used up")
 _RATE: Final = ContextRule(
     Code.RATE_LIMITED,
     _IGNORE,

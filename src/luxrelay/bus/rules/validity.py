@@ -54,16 +54,14 @@ NOT_IN_FORCE: Final = ignore(
     Code.POLICY_VIOLATION, "its policy was not in force at its sequence and time"
 )
 WRONG_SCHEME: Final = reject(
-    Code.POLICY_VIOLATION, "the policy's pqMode does not allow the signature scheme (LP-6410 §4)"
+    Code.POLICY_VIOLATION, "the policy's pqMode does not allow the signature scheme"
 )
 WRONG_SIDECAR: Final = reject(
     Code.POLICY_VIOLATION,
     "the policy requires a TFHE sidecar that is missing, or forbids the one that is present "
     "(LP-6411 §2.10)",
 )
-NO_WRITER: Final = reject(
-    Code.POLICY_VIOLATION, "the policy does not let this sender write (LP-6410 §4)"
-)
+NO_WRITER: Final = reject(Code.POLICY_VIOLATION, "the policy does not let this sender write")
 UNPAID: Final = ignore(Code.FEE_TOO_LOW, "the policy requires a prepaid quota")
 CLOSED: Final = ignore(
     Code.POLICY_VIOLATION, "the owner has closed the sender's lane and did not list this message"

@@ -7,7 +7,7 @@ nothing shows which of the absent messages were signed before the order, so none
 *A record*: its order has its id. The other records rest on their sender's second signature.
 *A record key*: its order lists such ids, and explains nothing that it does not list.
 
-Source: docs/reference/seals.md.
+Source: vectors/seals/FORMAT.md.
 """
 
 from collections import defaultdict

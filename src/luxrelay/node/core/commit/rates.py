@@ -105,7 +105,7 @@ class NodeRates:
         """Return why `admit` refused: how much the peer may send, and when again."""
         with self._lock:
             short = self.limiter.peer_shortfall(peer, size, self._clock())
-        return ignore(Code.RATE_LIMITED, f"{short.words()} (LP-6422)")
+        return ignore(Code.RATE_LIMITED, short.words())
 
     def buckets(
         self, parent: NamespaceId, sender: bytes, rate: Rate | None, *, trusted: bool
@@ -122,7 +122,7 @@ class NodeRates:
             self._refused[layer.value] += 1
             short = buckets.shortfall(size, now, layer, records)
         assert short is not None
-        return ignore(Code.RATE_LIMITED, f"{short.words()} (LP-6422)", short.retry_after_ms)
+        return ignore(Code.RATE_LIMITED, short.words(), short.retry_after_ms)
 
     def fits(self, buckets: _LaneBuckets, count: int, size: int, records: int) -> bool:
         """Return True when so many messages of ``size`` bytes in all fit; nothing is taken."""
