@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 from contextlib import closing
 from pathlib import Path
 
@@ -94,6 +95,33 @@ def test_planned_restarts_and_a_lost_disk_repeat_no_finished_job(relays, eventua
     relays.destroy(1)
     relays.start(1)
     assert relays.work(1, 5) == [str(each) for each in range(25, 30)]
+
+
+@pytest.mark.long
+def test_relays_that_were_all_restored_mark_the_jobs_that_they_repeat(relays):
+    def restart(meanwhile):
+        for number in (1, 2):
+            relays.stop(number)
+        for groups in relays.folder.glob("*/data/groups"):
+            meanwhile(groups, groups.parent.with_name("backup"))
+        relays.start(1, 2)
+
+    def restore(groups, backup):
+        shutil.rmtree(groups)
+        shutil.copytree(backup, groups)
+
+    def attempt():
+        relay = connect(relays.at(1).gateway, relays.token)
+        with Client(relay) as client, client.subscribe(TOPIC, group="audit") as jobs:
+            (job := jobs.receive(WAIT_S)).ack(wait=True)
+            return job.text, job.attempt
+
+    relays.submit(1, ["before", "after"], replicas=2)
+    assert attempt() == ("before ", 1)
+    restart(shutil.copytree)
+    assert attempt() == ("after ", 1)
+    restart(restore)
+    assert attempt() == ("after ", 2)
 
 
 def test_attempts_and_waits_outlast_a_rolling_restart(relays):

@@ -505,7 +505,7 @@ def test_a_damaged_state_repeats_and_a_newer_one_stops_the_start(relay: Relay) -
     with relay.member() as member:
         handle(member, 2)
     relay.stand.stop()
-    (path,) = (relay.folder / "groups").iterdir()
+    (path,) = relay.folder.glob("groups/*.sqlite*")
     whole = path.read_bytes()
     with closing(sqlite3.connect(path)) as database:
         database.execute("PRAGMA user_version = 3")

@@ -69,25 +69,44 @@ def has_nothing_else(shop, jobs):
     return finish(jobs, 1) == ["no key"]
 
 
-@pytest.mark.parametrize(("is_restored", "attempts"), [(True, [2, 2, 1]), (False, [1, 1, 1])])
-def test_a_restored_relay_without_peers_marks_what_may_have_run(shop, is_restored, attempts):
+def attempts(shop, count, name="billing"):
+    seen = []
+    with shop.client.subscribe(TOPIC, group=Group(name, ordered="key")) as jobs:
+        for _ in range(count):
+            (job := one(jobs)).ack(wait=True)
+            seen.append(job.attempt)
+    return seen
+
+
+@pytest.mark.parametrize("restored", ["store", "groups", None])
+def test_a_restored_relay_marks_what_may_have_run(shop, restored):
     relay = shop.relay
     with worker(shop):
         pass
     publish(shop, "a0", "a1")
     relay.stand.stop()
     copies.claim(relay.folder / "store")
-    if is_restored:
-        shutil.copytree(relay.folder.rename(relay.folder.with_name("backup")), relay.folder)
+    if restored:
+        folder = relay.folder / restored
+        shutil.copytree(folder.rename(relay.folder / "backup"), folder)
     relay.start()
-
     publish(shop, "a2")
-    seen = []
-    with worker(shop) as jobs:
-        for _ in attempts:
-            (job := one(jobs)).ack(wait=True)
-            seen.append(job.attempt)
-    assert seen == attempts
+    expected = [2, 2, 1] if restored else [1, 1, 1]
+    assert attempts(shop, 3, "unknown-to-the-backup") == expected
+
+    relay.stand.stop()
+    copies.claim(relay.folder / "store")
+    relay.start()
+    assert attempts(shop, 3) == expected
+    assert attempts(shop, 3, "new") == [1, 1, 1]
+
+
+def test_a_lost_group_marks_its_jobs_when_an_earlier_member_returns(shop, eventually):
+    (signed,) = shop.relay.publish(b"finished in the lost group")
+    sent_ms = MsgHeader.decode(signed.header).timestamp
+    eventually(lambda: now_ms() > sent_ms)
+    shop.relay.socket(memberSince=sent_ms)
+    assert attempts(shop, 1) == [2]
 
 
 def test_a_parked_key_waits_on_disk_through_a_restart_and_its_retry_runs_first(shop, eventually):

@@ -214,7 +214,7 @@ def test_the_file_of_an_earlier_release_shrinks(works: Callable[..., Works]) -> 
     relay.send(one, b"waits")
     relay.eventually(lambda: relay.saved()[one.namespace_id].extent.last == 2)
     relay.stand.stop()
-    (path,) = (relay.folder / "groups").iterdir()
+    (path,) = relay.folder.glob("groups/*.sqlite*")
     rows = rows_of(read_group(path), whole=True)
     name = one.namespace_id.hex()
     old = {"version": 1, "group": rows["group"], "lanes": {name: rows[f"lane {name}"][0]}}

@@ -30,6 +30,7 @@ from luxrelay.node.core.groups.runner import GroupRunner
 from luxrelay.node.core.groups.storage.database import OpenFiles
 from luxrelay.node.core.groups.storage.file import GroupFile
 from luxrelay.node.core.groups.storage.folder import load_folder, load_group, write_deleted
+from luxrelay.node.core.groups.storage.restores import CLAIM_S, Restores
 from luxrelay.node.core.groups.storage.saved_group import SavedGroup
 from luxrelay.node.core.groups.values import (
     TIME_MS_MAX,
@@ -104,6 +105,7 @@ class Groups:
         self._running: set[GroupRunner] = set()
         self._sessions: dict[trio.CancelScope, GroupRunner] = {}
         self._open_files = OpenFiles()
+        self._restores = Restores(parts)
         self._started_at = 0.0
         self._changing = trio.Lock()
         """Held from looking a group up until it is joined, reset or deleted."""
@@ -120,12 +122,14 @@ class Groups:
         parts, self._started_at = self._parts, trio.current_time()
         loaded = await trio.to_thread.run_sync(load_folder, parts.groups_folder, self._open_files)
         found, self.deleted, self.retried.runs = loaded
+        await self._restores.look()
         async with trio.open_nursery() as self._nursery:
             for file, saved in found:
                 # A deletion is recorded before its file is removed.
                 if saved.record.generation >= self.deleted.get(saved.record.key, Generation()):
                     self.deleted.pop(saved.record.key, None)
-                    self._start(file, saved)
+                    repeats_ms = max(saved.repeats_ms, self._restores.repeats_ms)
+                    self._start(file, replace(saved, repeats_ms=repeats_ms))
             await self._take_queues()
             self._nursery.start_soon(self._faults.keep, "group", self._follow_queues)
             parts.store.queues.released = self.released
@@ -135,8 +139,14 @@ class Groups:
             self._nursery.start_soon(self._faults.keep, "group", self._follow_erasures)
             if self._coordination is not None:
                 self._nursery.start_soon(self._coordination.run, self._faults)
+            await self._claim_folder()
             task_status.started(None)
-            await trio.sleep_forever()
+            while True:
+                await trio.sleep(CLAIM_S)
+                await self._claim_folder()
+
+    async def _claim_folder(self) -> None:
+        await self._restores.claim(each.saver for each in self.runners.values())
 
     async def _follow_queues(self) -> None:
         changed = LoopWakeup()
@@ -336,19 +346,21 @@ class Groups:
             new = self._new_record((request.topic, request.group))
             latest = request.latest and not request.member_since_ms
             new = replace(new, owner=owner, settings=settings, created_ms=now_ms, latest=latest)
-            return await self._create(new, start_ms=request.start_ms)
+            runner = await self._create(new, start_ms=request.start_ms)
         record = runner.record
         if not record.created_ms:
             record = replace(record, owner=owner, settings=settings, created_ms=now_ms)
         elif settings != record.settings:
             configured_ms = max(now_ms, record.configured_ms + 1)
             record = replace(record, settings=settings, configured_ms=configured_ms)
-        if record.latest and 0 < request.member_since_ms < record.created_ms:
+        lost_until_ms = record.created_ms if 0 < request.member_since_ms < record.created_ms else 0
+        if record.latest and lost_until_ms:
             # The group was lost, and a new member has created it again after unhandled messages.
             record = replace(record, created_ms=request.member_since_ms, latest=False)
             await runner.reset(record, latest=False)
         elif record != runner.record:
             await runner.configure(record)
+        runner.keys.hear((), lost_until_ms)  # nobody knows what the lost group had finished
         return runner
 
     def _require_room(self, owner: str) -> None:
@@ -421,6 +433,10 @@ class Groups:
             self._stop(runner)
             raise
         self.deleted.pop(record.key, None)
+        if not of_peer:  # it may have been created before, after the backup was made
+            runner.keys.hear((), self._restores.repeats_ms)
+        if len(self.runners) == 1:  # the folder may be new
+            await self._claim_folder()
         log(logging.INFO, "a group was created", topic=record.topic, group=record.name)
         return runner
 

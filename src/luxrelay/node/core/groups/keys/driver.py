@@ -79,9 +79,6 @@ class KeyDriver:
         if saved.is_delivering:  # it was killed
             until_ms = saved.checked_ms + round(1000 * RETURN_WAIT_S)
             state.mark_repeats(min(until_ms, parts.clock_ms()))
-        if self._is_alone and saved.record.created_ms < parts.store.gone_back_ms:
-            # The file may be as old as the store, and no peer knows what has run since.
-            state.mark_repeats(parts.store.gone_back_ms)
 
     @property
     def parks(self) -> ParkedKeys:

@@ -181,7 +181,8 @@ class Relay:
             stream.cut()
         left = self._folder.with_suffix(".left")
         self._folder.mkdir(exist_ok=True)
-        shutil.copytree(self._folder, left)
+        # With that file it would count as restored, and mark its jobs for that reason alone.
+        shutil.copytree(self._folder, left, ignore=shutil.ignore_patterns("luxrelay-original*"))
         self._stop.cancel()
         await self._stopped.wait()
         shutil.rmtree(self._folder)
