@@ -10,7 +10,7 @@ from functools import partial
 from itertools import compress
 from typing import Any, Final
 
-from luxrelay.bus import MsgHeader, NamespaceId, topic_namespace, verify_headers
+from luxrelay.bus import ContentId, MsgHeader, NamespaceId, topic_namespace, verify_headers
 from luxrelay.errors import FrameError
 from luxrelay.node.cluster.tables import wire
 from luxrelay.node.core.membership import PeerMembership
@@ -115,11 +115,11 @@ class TableCopies:
         table = self._tables.find(topic_namespace(name))
         return table and (table.epoch, table.peer_restarts, self._tables.orders)
 
-    def note_fault(self, peer: bytes, name: str, why: str) -> None:
+    def note_lacking(self, peer: bytes, name: str, why: str) -> None:
         """Have readers told why a table lacks a peer's records, or no longer; it does not block."""
         lacking = self._tables.lacking
         if why:
-            lacking.setdefault(name, {})[peer] = f"it cannot store a peer's records: {why}"
+            lacking.setdefault(name, {})[peer] = why
         elif lacking.get(name, {}).pop(peer, None) and not lacking[name]:
             del lacking[name]
 
@@ -141,6 +141,11 @@ class TableCopies:
             numbers = [x.number for x in lacking if not (has_log and is_logged(x.content_id))]
         self._names.learn([name])
         return numbers
+
+    def logged_ms(self, content_id: ContentId) -> int:
+        """Return the timestamp of a listed message; 0 if the log does not have it."""
+        with self._tables.gate.passage():
+            return max((x.header.timestamp for x in self._tables.logged([content_id])), default=0)
 
     def take(self, peer: bytes, name: str, entries: Sequence[TableEntry]) -> None:
         """Add a peer's entries; raises `FrameError` for one that its sender has not signed."""

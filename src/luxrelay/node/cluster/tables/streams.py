@@ -4,6 +4,10 @@ New messages come by the link, and enter a table from the log. The feeds bring w
 records that have expired there, and erased keys. A relay lists a peer's entries, and fetches only
 those that it has neither in its table nor in its log. It keeps no cursor on disk, so each start
 compares everything.
+
+A refill waits only for what a peer had when its stream opened, since a busy feed never ends. But a
+newer record may have replaced one of those before it was read, and this relay then has neither. So
+readers are told that the table is incomplete until the feed has once been read to its very end.
 """
 
 import json
@@ -19,7 +23,6 @@ from luxrelay.base.limits.cost import Payer, Price, price_of_bytes
 from luxrelay.base.limits.metering import PAYER
 from luxrelay.base.limits.peer_meter import PeerMeter, peer_payer
 from luxrelay.base.parsing.text import parse_json
-from luxrelay.bus.constants import LIVE_TOLERANCE_MS
 from luxrelay.bus.topics.patterns import is_name
 from luxrelay.errors import FrameError, StoreError
 from luxrelay.gossip import PeerId
@@ -43,6 +46,9 @@ _STEP_S: Final = 60.0
 """How long a refill waits for the next page of a peer. Both relays first merge what waits in the
 table, which takes long under a flood."""
 _LOOK_S: Final = 0.05
+_NEW_PAGES_MAX: Final = 4
+"""Pages of new traffic after which a table's turn ends. A calm feed ends within them."""
+_BEHIND: Final = "it has yet to read a peer's latest changes"
 
 
 @dataclass(slots=True)
@@ -53,6 +59,10 @@ class _Followed:
     epoch: object = None
     """The epoch that this relay's table had when the cursor was last empty."""
     is_due: bool = True
+    taken: set[wire.ListedEntry] = field(default_factory=set)
+    """The entries after the cursor that were fetched before the table's turn ended."""
+    was_level: bool = False
+    """Whether the feed has ever been read to its end."""
 
 
 @dataclass(slots=True)
@@ -62,6 +72,8 @@ class _Peer:
     """The settings under which all its tables were last read to their ends."""
     is_open: bool = False
     """Whether there is a stream to it."""
+    opened_ms: int = 0
+    """When that stream opened. Later messages are new traffic, which the link brings."""
     progressed_at: float = math.inf
     """When a page of it was last taken; infinite while the log brings most of its entries."""
     declines: bool = False
@@ -127,7 +139,7 @@ class TableStreams:
                 for peer in scopes.keys() - wanted:
                     scopes.pop(peer).cancel()
                     for name in self._peers.pop(peer).tables:
-                        self._copies.note_fault(peer, name, "")
+                        self._copies.note_lacking(peer, name, "")
                 for peer in wanted - scopes.keys():
                     scopes[peer] = trio.CancelScope()
                     self._peers[peer] = _Peer()
@@ -181,6 +193,7 @@ class TableStreams:
 
     async def _talk(self, state: _Peer, stream: RelayStream) -> Obstacle:
         state.is_open = True
+        state.opened_ms = self._clock_ms()
         await self._log_refilled()  # or each peer would send those messages once more
         state.progressed_at = min(state.progressed_at, trio.current_time())
         revision, relist_at = 0, 0.0
@@ -192,11 +205,20 @@ class TableStreams:
                 if (listed := await self._list(stream, state, revision)) is None:
                     return Obstacle.REFUSED
                 revision = listed
-                await self._compare_all(stream, state)
+                has_more = await self._compare_all(stream, state)
             except wire.MALFORMED as error:
                 raise FrameError("the frame is malformed", where="a peer's table") from error
             state.compared = patterns
-            await trio.sleep(_POLL_S)
+            if stream.peer in self._membership.cluster:
+                self._stop_awaiting_absent()
+            await trio.sleep(0 if has_more else _POLL_S)
+
+    def _stop_awaiting_absent(self) -> None:
+        """Let a peer that answers stand in for those that left before their feeds had ended."""
+        for peer, state in self._peers.items():
+            if not (state.is_open or state.fault):
+                for name in state.tables:
+                    self._copies.note_lacking(peer, name, "")
 
     async def _call(self, stream: RelayStream, **request: object) -> Any:
         payer = await self._paid_by(stream.peer)
@@ -218,43 +240,73 @@ class TableStreams:
                 return revision
         return None
 
-    async def _compare_all(self, stream: RelayStream, state: _Peer) -> None:
-        fault = ""
-        for name in list(state.tables):
-            if not self._copies.wants(stream.peer, name):
+    async def _compare_all(self, stream: RelayStream, state: _Peer) -> bool:
+        """Give each table a turn; return whether one has more to read."""
+        peer, fault, has_more = stream.peer, "", False
+        for name, followed in list(state.tables.items()):
+            why = ""
+            if not self._copies.wants(peer, name):
                 del state.tables[name]
-                self._copies.note_fault(stream.peer, name, "")
+                self._copies.note_lacking(peer, name, "")
                 continue
             try:
                 await self._compare(stream, state, name)
             except StoreError as error:  # the other tables may have room
                 fault = f"{name}: {error.what}"
-                self._copies.note_fault(stream.peer, name, error.what)
+                why = f"it cannot store a peer's records: {error.what}"
             else:
-                self._copies.note_fault(stream.peer, name, "")
+                has_more |= followed.is_due
+                followed.was_level |= not followed.is_due
+                # A partner could keep its feed from ending.
+                if not followed.was_level and peer in self._membership.cluster:
+                    why = _BEHIND
+            self._copies.note_lacking(peer, name, why)
         state.fault = fault
+        return has_more
 
     async def _compare(self, stream: RelayStream, state: _Peer, name: str) -> None:
-        """Read a peer's feed as far as it reaches now; a busy one would never end."""
-        copies, peer = self._copies, stream.peer
-        followed = state.tables[name]
-        until_ms = self._clock_ms() + LIVE_TOLERANCE_MS
-        is_new_traffic = False
-        while (followed.is_due and not is_new_traffic) or followed.epoch != copies.epoch_of(name):
-            if followed.epoch != (epoch := copies.epoch_of(name)):
+        """Read a peer's feed to its end, or a few pages into the new traffic."""
+        followed, epoch_of = state.tables[name], self._copies.epoch_of
+        pages_left = _NEW_PAGES_MAX
+        while (followed.is_due and pages_left > 0) or followed.epoch != epoch_of(name):
+            if followed.epoch != (epoch := epoch_of(name)):
                 followed.cursor, followed.epoch, followed.is_due = "", epoch, True
-                is_new_traffic = False
-            listing = wire.listing_of(await self._call(stream, topic=name, cursor=followed.cursor))
-            numbers = await self._work.wait_and_run(partial(copies.lacking, peer, name, listing))
-            while numbers:
-                answer = await self._call(stream, topic=name, numbers=numbers)
-                entries, looked = wire.entries_of(answer)
-                await self._work.wait_and_run(partial(copies.take, peer, name, entries))
-                numbers = numbers[looked:]
-                is_new_traffic |= any(each.header.timestamp > until_ms for each in entries)
-                state.progressed_at = trio.current_time()  # one listing may stand for a gigabyte
-            followed.cursor, followed.is_due = listing.cursor, listing.more
+                followed.taken.clear()
+                pages_left = _NEW_PAGES_MAX
+            pages_left -= await self._read_listing(stream, state, name, pages_left)
             state.progressed_at = trio.current_time()
+
+    async def _read_listing(
+        self, stream: RelayStream, state: _Peer, name: str, pages_max: int
+    ) -> int:
+        """Fetch what is lacking of the next listing; return how many pages were new traffic."""
+        copies, peer, followed = self._copies, stream.peer, state.tables[name]
+        listing = wire.listing_of(await self._call(stream, topic=name, cursor=followed.cursor))
+        followed.taken.intersection_update(listing.entries)
+        untaken = listing._replace(entries=[x for x in listing.entries if x not in followed.taken])
+        numbers = await self._work.wait_and_run(partial(copies.lacking, peer, name, untaken))
+        listed = {each.number: each for each in listing.entries}
+        new_pages, is_overtaken = 0, False
+        if listing.more and listing.entries and not numbers:
+            logged_ms = partial(copies.logged_ms, listing.entries[-1].content_id)
+            new_pages += await self._work.wait_and_run(logged_ms) > state.opened_ms
+        while numbers:
+            if new_pages >= pages_max:
+                return new_pages  # the next turn lists again, and omits what the link has brought
+            answer = await self._call(stream, topic=name, numbers=numbers)
+            entries, looked = wire.entries_of(answer)
+            await self._work.wait_and_run(partial(copies.take, peer, name, entries))
+            asked = [listed[each] for each in numbers[:looked]]
+            followed.taken.update(asked)
+            numbers = numbers[looked:]
+            # The records that the peer has replaced since the listing have successors beyond it.
+            given = {each.header.content_id: each.records for each in entries}
+            is_overtaken |= any(x.records & ~given.get(x.content_id, 0) for x in asked)
+            new_pages += any(each.header.timestamp > state.opened_ms for each in entries)
+            state.progressed_at = trio.current_time()  # one listing may stand for a gigabyte
+        followed.cursor, followed.is_due = listing.cursor, listing.more or is_overtaken
+        followed.taken.clear()
+        return max(new_pages, is_overtaken and not listing.more)
 
     # Serving.
 
