@@ -407,6 +407,33 @@ _ENTRIES: Final = (
         "Treat the key as having no value; a new record gives it one again.",
     ),
     ErrorEntry(
+        "decryption.no_owner",
+        "The topic is encrypted, and this reader has not named its owner.",
+        "Give the owner's address with owners= or --owner, and a reader's signing key with key= or "
+        "--key.",
+    ),
+    ErrorEntry(
+        "decryption.not_listed",
+        "The topic is encrypted, and this signing key was never listed as a reader.",
+        "Give a reader's signing key with key= or --key, or have the owner run `luxrelay readers "
+        "add`.",
+    ),
+    ErrorEntry(
+        "decryption.removed",
+        "The topic is encrypted, and its owner has removed this signing key from the readers.",
+        "Ask the owner; `luxrelay readers add --past` also gives it what it has missed.",
+    ),
+    ErrorEntry(
+        "decryption.earlier",
+        "The record was encrypted before this reader was added.",
+        "The owner can give it the past with `luxrelay readers add --past`.",
+    ),
+    ErrorEntry(
+        "decryption.damaged",
+        "The record is damaged, or was not encrypted for a key of the topic.",
+        "No reader can open it; ask its sender.",
+    ),
+    ErrorEntry(
         "client.publish",
         "Messages of a publisher or channel were refused, or are not stored yet.",
         "Fix the cause named in the message, then publish the refused messages again.",
@@ -869,6 +896,23 @@ class KeyOverwrittenError(ClientRemoteError):
 
     key: str = ""
     """The record key."""
+
+
+class DecryptionError(RemoteError):
+    """A record of an encrypted topic does not open for this reader."""
+
+    default_code = "decryption.damaged"
+
+    @classmethod
+    def of(cls, reason: str, where: str = "") -> DecryptionError:
+        """Return the error for a `reason`."""
+        meaning = CATALOGUE[code := f"decryption.{reason}"].meaning
+        return cls(meaning[0].lower() + meaning[1:-1], where=where, code=code)
+
+    @property
+    def reason(self) -> str:
+        """``no_owner``, ``not_listed``, ``removed``, ``earlier`` or ``damaged``."""
+        return self.code.removeprefix("decryption.")
 
 
 class PublishError(RemoteError):

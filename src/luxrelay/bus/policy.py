@@ -40,7 +40,9 @@ MAX_IDENTITY_BYTES: Final = 4096
 MAX_WRITERS: Final = 10_000
 """Most writers of an allowlist; ``MAX_POLICY_BYTES`` holds about 2,800 wallets."""
 MAX_CUSTOM_BYTES: Final = 4096
-"""Longest customData."""
+"""Longest customData of a plaintext topic."""
+MAX_ENCRYPTED_CUSTOM_BYTES: Final = 48 * 1024
+"""Longest customData of any other topic, which has room for a keyring."""
 PREPAID_ISSUERS: Final = "prepaidIssuers"
 """The custom parameter by which a policy requires each message to be prepaid."""
 MAX_POLICY_BYTES: Final = 64 * 1024
@@ -246,7 +248,8 @@ class NamespacePolicy:
         _require((self.token_gate is not None) == gated, "token_gate", "given for TOKEN_GATED")
         tfhe = self.encryption_mode is EncryptionMode.TFHE
         _require(tfhe or not self.tfhe_orch, "tfhe_orch", "False unless encryption_mode is TFHE")
-        _check_custom(self.custom)
+        is_plain = self.encryption_mode is EncryptionMode.PLAINTEXT
+        _check_custom(self.custom, MAX_CUSTOM_BYTES if is_plain else MAX_ENCRYPTED_CUSTOM_BYTES)
         _require(len(self.encode()) <= MAX_POLICY_BYTES, "policy", f"≤ {MAX_POLICY_BYTES} bytes")
 
     def encode(self) -> bytes:
@@ -353,7 +356,7 @@ def encode_custom(params: Mapping[str, CborValue]) -> bytes:
 
     """
     data = encode_cbor(params) if params else b""
-    _check_custom(data)
+    _check_custom(data, MAX_CUSTOM_BYTES)
     return data
 
 
@@ -399,8 +402,8 @@ def _read_gate(reader: ByteReader) -> TokenGate:
     )
 
 
-def _check_custom(data: bytes) -> None:
-    _require(len(data) <= MAX_CUSTOM_BYTES, "custom", f"≤ {MAX_CUSTOM_BYTES} bytes")
+def _check_custom(data: bytes, bytes_max: int) -> None:
+    _require(len(data) <= bytes_max, "custom", f"≤ {bytes_max} bytes")
     if not data:
         return
     try:

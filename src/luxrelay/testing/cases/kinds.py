@@ -5,6 +5,7 @@ from typing import Final
 from luxrelay.testing.cases import (
     attributes,
     channel,
+    encryption,
     envelopes,
     excerpts,
     fees,
@@ -28,6 +29,7 @@ from luxrelay.testing.cases.case import VectorKind
 KINDS: Final[dict[str, VectorKind]] = {
     "attributes": attributes,
     "channel": channel,
+    "encryption": encryption,
     "envelope": envelopes,
     "excerpt": excerpts,
     "records": records,
