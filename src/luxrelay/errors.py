@@ -429,6 +429,12 @@ _ENTRIES: Final = (
         "The owner can give it the past with `luxrelay readers add --past`.",
     ),
     ErrorEntry(
+        "decryption.unknown_key",
+        "The record belongs to a version of the owner's policy that no relay shows.",
+        "List more relays, or read again later; if `luxrelay policy show` lists a lost version, "
+        "the owner repeats the last `luxrelay readers` command.",
+    ),
+    ErrorEntry(
         "decryption.damaged",
         "The record is damaged, or was not encrypted for a key of the topic.",
         "No reader can open it; ask its sender.",
@@ -911,7 +917,7 @@ class DecryptionError(RemoteError):
 
     @property
     def reason(self) -> str:
-        """``no_owner``, ``not_listed``, ``removed``, ``earlier`` or ``damaged``."""
+        """``no_owner``, ``not_listed``, ``removed``, ``earlier``, ``unknown_key``, ``damaged``."""
         return self.code.removeprefix("decryption.")
 
 

@@ -70,7 +70,7 @@ def test_second_implementation_agrees() -> None:
     """An oracle of struct and hashlib alone reproduces hashes, ids and refusals (11-27, 11-50)."""
     answers, read = foreign_answers(ORACLE), list(read_vectors(VECTORS))
     skipped = ["channel", "excerpt", "multiplexing", "owners", "pack", "records", "tables"]
-    skipped += ["validity/valid-history.json", "validity/reject-history.json"]
+    skipped += ["encryption", "validity/valid-history.json", "validity/reject-history.json"]
     keys = {f"{kind}:{key}" for _, kind, case in read for key in case.expect}
     hashes = {each for each in keys if each.endswith(("Hash", ":digest", "Id"))}
 

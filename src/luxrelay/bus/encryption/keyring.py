@@ -13,7 +13,7 @@ sum of the keys and the readers, and not their product.
 *Each change draws a new chain*, and encrypts all secrets again. So the link of a removed reader
 opens nothing later, even together with the link of a reader who was added afterwards.
 
-Source: docs/reference/encryption.md.
+Source: vectors/encryption/FORMAT.md.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -153,6 +153,8 @@ class Keyring:
             raise source.fail("a key is repeated, or the last is not the public key's")
         if any(each.first >= count for each in readers):
             raise source.fail("a reader begins after the last key")
+        if len({each.key_field for each in readers}) != len(readers):
+            raise source.fail("a reader is repeated")
         return cls(public_key, keys, readers, removed)
 
     def encode(self) -> bytes:

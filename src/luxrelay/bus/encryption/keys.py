@@ -3,7 +3,7 @@
 A reader's Ed25519 signing key serves as its X25519 key too, so a reader keeps one file. The two
 uses are jointly secure (Thormarker, 2021), and libsodium has the map.
 
-Source: RFC 9180; docs/reference/encryption.md.
+Source: RFC 9180; vectors/encryption/FORMAT.md.
 """
 
 from hashlib import sha256

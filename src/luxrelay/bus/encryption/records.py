@@ -12,9 +12,9 @@ are the secret's AES-CTR stream, so one of them discloses no other.
 *The zero bytes commit to the key.* Without them a sender could make an AES-GCM ciphertext that two
 keys open to two texts (Albertini et al., 2022, the padding fix).
 *Both ciphers are bound to the topic and the sender*, so nobody can sign another's ciphertext and
-have it read as their own.
+have it read as their own. The body is also bound to what stays outside it.
 
-Source: docs/reference/encryption.md.
+Source: vectors/encryption/FORMAT.md.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -109,19 +109,19 @@ class RecordEncryptor:
                 starts = [start + number.to_bytes(2) for number in numbers]
                 yield from zip(starts, _data_keys(secret, numbers[0]), strict=True)
 
-    def encrypt(self, records: Columns) -> Columns:
-        """Return well-formed records with their payloads and attributes encrypted."""
+    def encrypt(self, records: Columns, line: bytes = b"") -> Columns:
+        """Return well-formed records in their encrypted form, each behind a request's ``line``."""
         payloads, cells = records
         heads: Iterable[bytes] = repeat(_NO_ATTRIBUTES)
         if cells and _may_have_attributes(cells):
             parts = list(map(_split_cell, cells))
             heads = [_ZEROS + len(tail).to_bytes(2) + tail for _, tail in parts]
             cells = [visible for visible, _ in parts]
-        context = self._context
-        # The payloads come first, so that `zip` takes no key after the last of them.
+        bound = _bound(self._context, line)
+        rows = zip(payloads, heads, cells or repeat(b""), self._unused, strict=False)
         encrypted = [
-            start + AESGCM(key).encrypt(NONCE, head + payload, context)
-            for payload, head, (start, key) in zip(payloads, heads, self._unused, strict=False)
+            line + start + AESGCM(key).encrypt(NONCE, head + payload, bound + cell)
+            for payload, head, cell, (start, key) in rows
         ]
         return encrypted, cells if cells and any(cells) else None
 
@@ -129,8 +129,8 @@ class RecordEncryptor:
         """Return a message that is no pack in its encrypted form."""
         line = blob[: _line_bytes(blob)]
         (payload, cell), delay_ms = ((blob[len(line) :], b""), 0) if line else row_of(blob)
-        payloads, cells = self.encrypt(([payload], [cell]))
-        return line + plain_blob((payloads[0], cells[0] if cells else b""), delay_ms)
+        payloads, cells = self.encrypt(([payload], [cell]), line)
+        return plain_blob((payloads[0], cells[0] if cells else b""), delay_ms)
 
 
 class RecordDecryptor:
@@ -145,35 +145,36 @@ class RecordDecryptor:
     def decrypt(self, sender: bytes, records: Columns) -> Decrypted:
         """Return the records of a verified message of the sender with an address."""
         payloads, cells = records
+        visible, damaged = _visible_cells(cells or [b""] * len(payloads))
         context = self.secrets.topic + sender
+        usual = _bound(context, b"")
         clear: list[bytes] = []
         tails: dict[int, bytes] = {}
         failures: dict[int, DecryptionError] = {}
         start = b""
         keys: Sequence[bytes] = ()
         for index, whole in enumerate(payloads):
-            payload, line = whole, b""
+            payload, line, bound = whole, b"", usual
             try:
                 if not (keys and payload.startswith(start)):
                     line = payload[: _line_bytes(payload)]
-                    payload = payload[len(line) :]
+                    payload, bound = payload[len(line) :], _bound(context, line)
                     keys, start = self._block(sender, payload), payload[: _BODY_AT - 1]
                 key = keys[payload[_BODY_AT - 1]]
-                text = AESGCM(key).decrypt(NONCE, payload[_BODY_AT:], context)
+                text = AESGCM(key).decrypt(NONCE, payload[_BODY_AT:], bound + visible[index])
                 if text.startswith(_NO_ATTRIBUTES):
                     clear.append(line + text[_ATTRIBUTES_AT:])
                 else:
                     tails[index], text = _parts_of(text)
                     clear.append(line + text)
             except InvalidTag, IndexError:
-                failures[index] = self.secrets.refusal(_named_key(payload))
+                failures[index] = self.secrets.refusal(named_key(payload))
                 clear.append(b"")
-        if tails or (cells and _may_have_attributes(cells)):
-            cells, damaged = _joined_cells(cells or [b""] * len(clear), tails)
-            for index in damaged:
-                failures.setdefault(index, DecryptionError.of("damaged"))
-                clear[index] = b""
-        return Decrypted(clear, cells, failures)
+        joined = _joined_cells(visible, tails, damaged)
+        for index in damaged:
+            failures.setdefault(index, DecryptionError.of("damaged"))
+            clear[index] = b""
+        return Decrypted(clear, joined if cells or tails else None, failures)
 
     def data_key(self, sender: bytes, payload: bytes) -> bytes:
         """Return the key that opens one payload and no other; raises `DecryptionError`."""
@@ -181,7 +182,7 @@ class RecordDecryptor:
         try:
             return self._block(sender, payload)[payload[_BODY_AT - 1]]
         except InvalidTag, IndexError:
-            raise self.secrets.refusal(_named_key(payload)) from None
+            raise self.secrets.refusal(named_key(payload)) from None
 
     def _block(self, sender: bytes, payload: bytes) -> Sequence[bytes]:
         """Return the data keys among which that of a payload is; raises `InvalidTag`."""
@@ -194,7 +195,7 @@ class RecordDecryptor:
     def _secret(self, sender: bytes, payload: bytes) -> bytes:
         name = sender + payload[:_NUMBER_AT]
         if (secret := self._senders_secrets.get(name)) is None:
-            own = self.secrets.by_id.get(_named_key(payload) or b"")
+            own = self.secrets.by_id.get(named_key(payload) or b"")
             info = _TAG + self.secrets.topic + sender
             secret = own and hpke_decrypt(own, info, payload[_ID_END:_NUMBER_AT])
             if not secret:
@@ -207,14 +208,16 @@ def disclosed(data_key: bytes, topic: bytes, sender: bytes, row: Row) -> Row:
     """Return a signed record in clear text, given its data key alone; raises `DecryptionError`."""
     payload, cell = row
     line = payload[: _line_bytes(payload)]
+    visible, damaged = _visible_cells([cell])
+    bound = _bound(topic + sender, line) + visible[0]
     try:
         if not is_encrypted(payload) or len(data_key) != KEY_BYTES:
             raise InvalidTag  # noqa: TRY301  as the cipher reports it
-        text = AESGCM(data_key).decrypt(NONCE, payload[len(line) + _BODY_AT :], topic + sender)
+        text = AESGCM(data_key).decrypt(NONCE, payload[len(line) + _BODY_AT :], bound)
         tail, text = _parts_of(text)
     except InvalidTag:
         raise DecryptionError.of("damaged") from None
-    cells, damaged = _joined_cells([cell], {0: tail} if tail else {})
+    cells = _joined_cells(visible, {0: tail} if tail else {}, damaged)
     if damaged:
         raise DecryptionError.of("damaged")
     return line + text, cells[0]
@@ -226,7 +229,14 @@ def _line_bytes(payload: bytes) -> int:
     return line.end() if line else 0
 
 
-def _named_key(payload: bytes) -> bytes | None:
+def _bound(context: bytes, line: bytes) -> bytes:
+    """Return the associated data of a body, up to its cell."""
+    return context + len(line).to_bytes() + line
+
+
+def named_key(payload: bytes) -> bytes | None:
+    """Return the id of the topic key that a payload names; None if it is not encrypted."""
+    payload = payload[_line_bytes(payload) :]
     is_whole = payload.startswith(ENCRYPTED_MARKER) and len(payload) >= OVERHEAD_BYTES
     return payload[len(ENCRYPTED_MARKER) : _ID_END] if is_whole else None
 
@@ -269,22 +279,27 @@ def _split_cell(cell: bytes) -> tuple[bytes, bytes]:
     return b"" if cell[:end] == _EMPTY_CELL else cell[:end], cell[end:]
 
 
+def _visible_cells(cells: Sequence[bytes]) -> tuple[Sequence[bytes], list[int]]:
+    """Return received cells without attributes, and the places of those that had some."""
+    if not _may_have_attributes(cells):
+        return cells, []
+    parts = list(map(_split_cell, cells))
+    return [cell for cell, _ in parts], [index for index, (_, tail) in enumerate(parts) if tail]
+
+
 def _joined_cells(
-    cells: Sequence[bytes], tails: dict[int, bytes]
-) -> tuple[Sequence[bytes], list[int]]:
-    """Return the cells with the decrypted attributes, and the places of the damaged records."""
-    visible, damaged = cells, []
-    if _may_have_attributes(cells):
-        parts = list(map(_split_cell, cells))
-        visible = [cell for cell, _ in parts]
-        damaged = [index for index, (_, tail) in enumerate(parts) if tail]
+    visible: Sequence[bytes], tails: dict[int, bytes], damaged: list[int]
+) -> Sequence[bytes]:
+    """Return the cells with the decrypted attributes; add the malformed ones to ``damaged``."""
+    if not tails:
+        return visible
     joined = list(visible)
     for index, tail in tails.items():
         joined[index] = (visible[index] or _EMPTY_CELL) + tail
     # Without its first zero byte, a tail would lengthen the record key that the relays have seen.
     damaged += [index for index, tail in tails.items() if tail[0]]
-    if tails and decode_columns(joined) is None:
+    if decode_columns(joined) is None:
         damaged += [index for index in tails if not decode_fields(joined[index]).attributes]
     for index in damaged:
         joined[index] = visible[index]
-    return joined, damaged
+    return joined

@@ -33,8 +33,6 @@ WAIT_MS_MAX: Final = 86_400_000
 ATTEMPTS_MAX: Final = 1000
 ERROR_CHARS_MAX: Final = 200
 """Longest text that says why a message has failed."""
-ENCRYPTED_ERROR: Final = "encrypted:"
-"""Begins such a text at an encrypted topic."""
 RESET_MS_MIN: Final = 10**11
 """A lower time is probably in seconds, and would run all jobs again."""
 KEY_HASH_BYTES: Final = 16

@@ -38,12 +38,12 @@ def files() -> Iterator[tuple[str, list[Case]]]:
     good = _payload()
     opening: dict[str, tuple[bytes, bytes]] = {
         "a payload alone": (good, b""),
-        "an id, a record key and attributes": (_payload(b"\0a\0\xc3\xa9\0b\0"), b"R17\0o-7"),
+        "an id, a record key and attributes": _row(b"R17\0o-7", b"\0a\0\xc3\xa9\0b\0"),
         "attributes without a cell": (_payload(b"\0a\x001"), b""),
-        "a deletion": (_payload(text=b""), b"D\0o-7"),
+        "a deletion": (_payload(text=b"", cell=b"D\0o-7"), b"D\0o-7"),
         "the 258th record of a secret": (_payload(number=257), b""),
         "the last record of a secret": (_payload(number=0xFFFF), b""),
-        "a request": (_LINE + good, b""),
+        "a request": (_payload(line=_LINE), b""),
     }
     cases = [Case(name, _given(row), {"opens": True}) for name, row in opening.items()]
     old = _payload(key=0), b""
@@ -67,7 +67,9 @@ def files() -> Iterator[tuple[str, list[Case]]]:
         "another topic's record": (_payload(topic=bytes(20)), b""),
         "no commitment": (_payload(zeros=bytes(31) + b"\1"), b""),
         "attributes beyond the body": (_payload(length=99), b""),
-        "attributes that lengthen the record key": (_payload(b"x\0a\0b"), b"R\0o-7"),
+        "attributes that lengthen the record key": _row(b"R\0o-7", b"x\0a\0b"),
+        "another record key": (_payload(cell=b"R\0o-7"), b"R\0o-8"),
+        "a request line that was added": (_LINE + good, b""),
         "a name without a value": (_payload(b"\0a"), b""),
         "a repeated name": (_payload(b"\0a\0x\0a\0y"), b""),
         "a reserved name": (_payload(b"\0luxrelay.key\0x"), b""),
@@ -100,7 +102,7 @@ def files() -> Iterator[tuple[str, list[Case]]]:
 
 def _disclosures() -> Iterator[Case]:
     def given(payload: bytes, number: int) -> Json:
-        return _record((payload, b"R\0o-7")) | {"dataKey": to_hex(_data_key(number))}
+        return _record((payload, b"")) | {"dataKey": to_hex(_data_key(number))}
 
     yield Case("its data key", given(_payload(b"\0a\0b", number=3), 3), {"opens": True})
     yield Case("the next record's data key", given(_payload(number=3), 4), {"opens": False})
@@ -108,11 +110,13 @@ def _disclosures() -> Iterator[Case]:
 
 
 def _errors() -> Iterator[Case]:
-    text = "no such customer: Zoë"
+    text, job_id = "no such customer: Zoë", bytes(range(32))
     for name, key, expected in (("a worker's error", 2, text), ("of an earlier key", 0, None)):
         public_key = public_key_of(_SECRETS[key])
-        data = key_id(public_key) + _hpke(public_key, b"lux.error.v1" + NAMESPACE, text.encode())
+        info = b"lux.error.v1" + NAMESPACE + job_id
+        data = key_id(public_key) + _hpke(public_key, info, text.encode())
         given = _reader(_LATE) | {"error": "encrypted:" + b64encode(data).decode()}
+        given["jobId"] = to_hex(job_id)
         yield Case(name, given, {"text": expected})
 
 
@@ -124,6 +128,10 @@ def _reader(number: int) -> Json:
 def _record(row: Row) -> Json:
     named = {"topic": NAMESPACE, "sender": address(_SENDER), "payload": row[0], "cell": row[1]}
     return {name: to_hex(value) for name, value in named.items()}
+
+
+def _row(cell: bytes, attributes: bytes) -> Row:
+    return _payload(attributes, cell=cell), cell
 
 
 def _given(row: Row, reader: int = _LATE) -> Json:
@@ -190,18 +198,22 @@ def _payload(
     topic: bytes = NAMESPACE,
     zeros: bytes = bytes(32),
     length: int = 0,
+    line: bytes = b"",
+    cell: bytes = b"",
 ) -> bytes:
     public_key, context = public_key_of(_SECRETS[key]), topic + address(sender)
     wrapped = _hpke(public_key, b"lux.record.v1" + context, _SENDERS_SECRET)
     clear = zeros + (length or len(attributes)).to_bytes(2) + attributes + text
-    body = AESGCM(_data_key(number)).encrypt(NONCE, clear, context)
-    return ENCRYPTED_MARKER + key_id(public_key) + wrapped + number.to_bytes(2) + body
+    body = AESGCM(_data_key(number)).encrypt(
+        NONCE, clear, context + bytes([len(line)]) + line + cell
+    )
+    return line + ENCRYPTED_MARKER + key_id(public_key) + wrapped + number.to_bytes(2) + body
 
 
 def answer(given: Json) -> Json:
     """Return what a reader, or the holder of a data key, makes of a record or an error."""
     if "error" in given:
-        return {"text": decrypt_error(_secrets(given), given["error"])}
+        return {"text": decrypt_error(_secrets(given), from_hex(given["jobId"]), given["error"])}
     sender, row = from_hex(given["sender"]), (from_hex(given["payload"]), from_hex(given["cell"]))
     try:
         if "dataKey" in given:

@@ -103,6 +103,10 @@ def test_a_data_key_discloses_one_record():
 
 
 def test_only_readers_get_the_text_of_an_error():
-    reported = encrypt_error(RING.public_key, NAMESPACE, "no account for Zoë")
-    assert decrypt_error(RING.unlock(NAMESPACE, LATE), reported) == "no account for Zoë"
-    assert decrypt_error(RING.unlock(NAMESPACE, GONE), reported) is None
+    reported = encrypt_error(RING.public_key, NAMESPACE, b"job", "no account: " + "ë" * 99)
+    assert len(reported) <= 200
+    assert (
+        decrypt_error(RING.unlock(NAMESPACE, LATE), b"job", reported) == "no account: " + "ë" * 36
+    )
+    assert decrypt_error(RING.unlock(NAMESPACE, LATE), b"another job", reported) is None
+    assert decrypt_error(RING.unlock(NAMESPACE, GONE), b"job", reported) is None
