@@ -35,8 +35,6 @@ pytestmark = [
 OUTBOX, WEBHOOKS = "docs/how-to/postgres-outbox.md", "docs/how-to/webhooks.md"
 TOPIC = "/shop/1/orders"
 INSERT = "INSERT INTO outbox (key, payload) VALUES (%s, %s)"
-OVERDUE_S = 120
-"""When health reports a held job by default."""
 
 
 class Feed:
@@ -245,7 +243,7 @@ def test_each_key_arrives_whole_and_in_order(feed, source, outage_s):
     wait_for(lambda: len(requests) > before, "a lost answer")
     feed.receiver.close()
     time.sleep(outage_s)
-    assert outage_s < 1.5 * OVERDUE_S or "group-overdue" in feed.warnings()
+    wait_for(lambda: "group-paused" in feed.warnings(), "a warning")
     feed.receiver.answer = lambda _: (200, {})
     feed.receiver.start()
     wait_for(lambda: not feed.count("outbox"), "an empty outbox", patience_s)

@@ -19,9 +19,10 @@ from webhook_receiver import SECRET, WebhookReceiver
 from luxrelay import Client, DeadLetter, SigningKey, connect
 from luxrelay.cli.group.receiver import Receiver
 from luxrelay.cli.main import main
+from luxrelay.node.health.groups import group_problems
 
 from ..client.test_failover import Link  # noqa: TID252  the tests are no package
-from .conftest import TOPIC
+from .conftest import TOPIC, now_ms
 from .test_consumer_groups import DEAD, WAIT_S, one, relay, relays  # noqa: F401
 
 # ruff: noqa: F811  the fixtures are imported
@@ -141,6 +142,27 @@ def test_other_failures_pause_and_use_no_attempt(relay, client, receiver, postin
     assert (first.id, first.path) == (second.id, second.path) == (third.id, third.path)
     assert second.at - first.at >= 3
     assert relay.status().dead_lettered == 0
+
+
+def test_jobs_that_are_always_refused_hold_up_only_their_keys_until_a_reset(
+    relay, client, receiver, posting, eventually
+):
+    def bodies():
+        return [each.body for each in receiver.requests[:]]
+
+    receiver.answer = lambda posted: (403 if posted.body.endswith(b"!") else 200, {})
+    for text in "a!", "b!", "a2", "c1":
+        client.publish(TOPIC, text, key=text[0])
+    posting("--ordered-by-key", "--max-attempts", "1")
+    eventually(lambda: b"c1" in bodies(), WAIT_S)
+    assert "group-paused" in [x.check for x in group_problems(relay.stand.relay.groups, now_ms)]
+    assert (b"a2" in bodies(), relay.status().dead_lettered) == (False, 0)
+
+    relay.admin("reset", "latest")
+    client.publish(TOPIC, "a3", key="a")
+    client.publish(TOPIC, "b2", key="b")
+    eventually(lambda: {b"a3", b"b2"} <= set(bodies()), WAIT_S)
+    assert b"a2" not in bodies()
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 0), (signal.SIGINT, 130)])

@@ -4,7 +4,7 @@ from base64 import b64encode
 
 import pytest
 
-from luxrelay.cli.group.post import Pause, retry_after_s
+from luxrelay.cli.group.pauses import Pause, retry_after_s
 from luxrelay.cli.group.receiver import Receiver
 from luxrelay.cli.group.webhook import read_secrets
 from luxrelay.errors import InputError, UsageError
@@ -55,18 +55,30 @@ def test_retry_after_is_seconds_or_a_date(header, seconds):
 
 def test_pauses_grow_until_a_job_is_judged():
     pause = Pause()
-    assert [pause.begin(pause.until, None) for _ in range(7)] == [1, 2, 4, 8, 15, 30, 30]
-    assert pause.begin(pause.until, 0) == 1
-    assert pause.end(pause.until)
-    assert pause.begin(pause.until, None) == 1
+    assert [pause.begin("job", pause.until, None) for _ in range(7)] == [1, 2, 4, 8, 15, 30, 30]
+    assert pause.begin("job", pause.until, 0) == 1
+    assert pause.end("job", pause.until)
+    assert pause.begin("job", pause.until, None) == 1
 
 
 def test_requests_under_way_lengthen_a_pause_only_by_asking():
     pause = Pause()
-    pause.begin(100, 5)
-    assert (pause.begin(101, None), pause.end(102), pause.until) == (None, False, 105)
-    pause.begin(103, 60)
+    pause.begin("job", 100, 5)
+    assert (pause.begin("job", 101, None), pause.end("job", 102), pause.until) == (None, False, 105)
+    pause.begin("job", 103, 60)
     assert pause.until == 163
+
+
+def test_a_job_that_fails_while_others_pass_waits_longer_than_they_do():
+    pause, waits = Pause(), []
+    pause.begin("refused", 0, None)
+    assert (pause.until_for("other"), pause.until_for("refused")) == (1, 2)
+    pause.end("other", 1)
+    for _ in range(6):
+        now = pause.until_for("refused")
+        pause.begin("refused", now, None)
+        waits.append((pause.until_for("other") - now, pause.until_for("refused") - now))
+    assert waits == [(1, 3), (1, 5), (1, 9), (1, 16), (1, 31), (1, 31)]
 
 
 @pytest.mark.parametrize(

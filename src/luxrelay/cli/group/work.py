@@ -18,7 +18,7 @@ from typing import Any, Final
 from luxrelay.base.parsing.wire import to_hex
 from luxrelay.bus.model.groups import WAIT_MS_MAX, WINDOW_MAX
 from luxrelay.cli.group.options import add_group_settings, chosen_group
-from luxrelay.cli.group.post import Poster, Stop
+from luxrelay.cli.group.post import Poster
 from luxrelay.cli.group.receiver import Receiver
 from luxrelay.cli.group.watchdog import Watchdog
 from luxrelay.cli.group.webhook import NEW_SECRET, Webhook, read_secrets
@@ -31,7 +31,6 @@ from luxrelay.client.client import Client
 from luxrelay.client.config import RETRY_DELAYS_S
 from luxrelay.client.connection import CONNECT_S
 from luxrelay.client.core.activity import LOG
-from luxrelay.client.core.event_log import EventLog
 from luxrelay.client.core.subscriptions.start import Start
 from luxrelay.client.subscriber import TopicMessage
 from luxrelay.client.workers import JobRules, MayBeStopError
@@ -201,11 +200,8 @@ def _post(arguments: argparse.Namespace) -> None:
     if not (content_type.isascii() and content_type.isprintable()):
         raise UsageError("a type such as text/plain is expected", where="--content-type")
     webhook = Webhook(read_secrets(arguments.secret_file), content_type)
-    stop = Stop()
-    with _client(arguments) as client, closing(receiver), stop.at_signals():
-        poster = Poster(client, receiver, webhook, stop)
-        events = EventLog(arguments.topic, poster.note)
-        _handle_jobs(arguments, client, poster, stop=stop, on_event=events)
+    with _client(arguments) as client, closing(receiver):
+        _handle_jobs(arguments, client, Poster(receiver, webhook))
 
 
 @contextmanager

@@ -44,11 +44,12 @@ def group_problems(groups: Groups, clock_ms: Callable[[], int]) -> Iterator[Prob
             f"{_named([x for x, _ in overdue])} may hang: {job.holder or 'a member'} has held "
             f"{place_text(job.header.seq, job.record)} for {job.held_ms // 1000:,} s"
         )
-        remedy = (
-            "if that worker has logged a pause, its URL is down; otherwise restart it and give its "
-            "handler a time limit; for long jobs raise ack_wait_s"
-        )
+        remedy = "restart that worker and give its handler a time limit, or raise ack_wait_s"
         yield Problem("group-overdue", text, remedy, failing=False)
+    if paused := [x for x in runners if x.overview.is_paused()]:
+        text = f"{_named(paused)} has a worker that puts off jobs, which wait until they expire"
+        remedy = "see the worker's log: its URL does not take them, or it cannot fetch a payload"
+        yield Problem("group-paused", text, remedy, failing=False)
     splits = groups.splits()
     if split := [x for x in runners if splits.get(x.record.key)]:
         text = f"{_named(split)} is split: several relays hand out its jobs, so they run twice"
@@ -109,6 +110,8 @@ def _sooner_or_longer(runner: GroupRunner) -> str:
         sooner = "start its workers"
     elif runner.overview.blocked() or runner.overview.overdue():
         sooner = "free the job that is blocked or hangs"
+    elif runner.overview.is_paused():
+        sooner = "repair what makes its worker pause"
     elif runner.overview.expiring and runner.overview.is_expiring_job_failing:
         sooner = "repair what makes that job fail, or limit the group's max_attempts"
     elif runner.keys.parked():

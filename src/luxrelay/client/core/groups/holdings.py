@@ -225,19 +225,15 @@ class Holdings:
             self.reports.failures.append(FailedJob(id_of(job), delay_ms, error))
             self._wake.from_thread()
 
-    def release(self, job: LeasedJob) -> None:
-        """Give a message back without an attempt."""
+    def release(self, job: LeasedJob, delay_ms: int = 0) -> None:
+        """Give a message back without an attempt, to be delivered again after a delay."""
         if self._end_without_success(job):
-            self.reports.returned.append(id_of(job))
+            self.reports.returned.append((id_of(job), delay_ms))
             self._wake.from_thread()
-
-    def holds(self, job: LeasedJob) -> bool:
-        """Return whether a job is still this member's."""
-        return job in self._held
 
     def progress(self, job: LeasedJob) -> None:
         """Have the timeout of a job started again."""
-        if self.holds(job):
+        if job in self._held:
             self.reports.progress[id_of(job)] = None
             self._wake.from_thread()
 

@@ -1,5 +1,6 @@
 """`Job`: a message of a group that the application acknowledges or fails explicitly."""
 
+import math
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
@@ -29,11 +30,9 @@ class _Settler(Protocol):
 
     def fail(self, job: LeasedJob, delay_ms: int | None, error: str = "") -> None: ...
 
-    def release(self, job: LeasedJob) -> None: ...
+    def release(self, job: LeasedJob, delay_ms: int) -> None: ...
 
     def progress(self, job: LeasedJob) -> None: ...
-
-    def holds(self, job: LeasedJob) -> bool: ...
 
 
 @dataclass(slots=True, weakref_slot=True, eq=False)
@@ -87,12 +86,9 @@ class Job(BoundMessage):
         self._handle.holdings.fail(self._leased, None, _short(error))
         return DONE
 
-    def _release(self) -> None:
-        self._handle.holdings.release(self._leased)
-
-    def _is_held(self) -> bool:
-        """Return False once it is settled, or the relay has taken it back."""
-        return self._handle.holdings.holds(self._leased)
+    def _release(self, delay_s: float = 0.0) -> None:
+        """Give it back without an attempt, to be delivered again after a delay."""
+        self._handle.holdings.release(self._leased, math.ceil(1000 * delay_s))
 
 
 set_handle: Final[Callable[[Job, MemberHandle], None]] = vars(Job)["_handle"].__set__

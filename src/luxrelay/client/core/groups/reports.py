@@ -52,8 +52,8 @@ class Reports:
         """Messages that are given back without an attempt, and after how many milliseconds."""
         self.unbegun: list[LeasedJob] = []
         """Jobs that are given back without an attempt or a delay."""
-        self.returned: deque[ContentId] = deque()
-        """Jobs that the application has given back without an attempt."""
+        self.returned: deque[tuple[ContentId, int]] = deque()
+        """Jobs that the application has given back without an attempt, each with its delay."""
         self.window = 0
         """The window that was last reported to the relay."""
         self.gaps = 0
@@ -148,7 +148,7 @@ class Reports:
         progress = [self.progress.popitem()[0] for _ in range(len(self.progress))]
         if returned:
             self._returned_id = report_id
-            self.releases |= dict.fromkeys(returned, 0)
+            self.releases |= dict(returned)
         ack_ids, ack_records = _named(acks)
         unbegun_ids, unbegun_records = self._next_unbegun()
         report = MemberReport(

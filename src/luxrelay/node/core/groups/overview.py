@@ -30,6 +30,8 @@ from luxrelay.node.store.quotas import WARN_BYTES_PERCENT
 BLOCKED_SHOWN: Final = 8
 """The blocked jobs that the list of groups names."""
 _BLOCKED_SENT_MAX: Final = 256
+PAUSED_S: Final = 40.0
+"""How long a group counts as paused after a job was put off; the next request may hang for 30 s."""
 _EXPIRING_SHARE: Final = 3
 """A job is *expiring* once it has been due for a third of the time to live. A delay takes half of
 that time at most, so a sixth is always left."""
@@ -103,6 +105,12 @@ class GroupOverview:
             return shared.overdue
         return overdue_job(self._state, self._clock.current_time(), self._parts.clock_ms())
 
+    def is_paused(self) -> bool:
+        """Return whether a member has lately put off a job, as one does whose URL is down."""
+        if shared := self._at_coordinator():
+            return shared.is_paused
+        return self._clock.current_time() < self._state.put_off_at + PAUSED_S
+
     def activity(self) -> GroupActivity:
         """Return what its coordinator sends to the other relays; blocks."""
         state, now, now_ms = self._state, self._clock.current_time(), self._parts.clock_ms()
@@ -114,6 +122,7 @@ class GroupOverview:
             blocked=self.blocked()[:_BLOCKED_SENT_MAX],
             oldest=self._waiting.census.oldest_read(now, now_ms),
             overdue=overdue_job(state, now, now_ms),
+            is_paused=self.is_paused(),
         )
 
     def _running(self, shared: GroupActivity | None) -> int:

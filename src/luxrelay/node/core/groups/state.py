@@ -99,6 +99,8 @@ class GroupMachine:
         self._awaited_until: float | None = None
         self._goes_on_at: float | None = None
         self.stale = StaleMembers()
+        self.put_off_at = -math.inf
+        """When a member last gave a job back with a delay, and without an attempt."""
         self.told = ToldLosses(limits.ttl_ms)
         self.rejoining = RejoiningLanes()
         self.returning = ReturningMembers()
@@ -275,7 +277,9 @@ class GroupMachine:
                 self.dispatcher.nak(job, (delay_ms or 0) / 1000, now, final=delay_ms is None)
         for content_id, delay_ms in report.release.items():
             if isinstance(job := member.jobs.get(content_id), GroupJob):
-                # Clients ask for a delay only if they cannot get the payload.
+                if delay_ms:
+                    self.put_off_at = now
+                # The reason for a delay may be that the member cannot get the payload.
                 if delay_ms and job.message.excerpt:
                     member.keeps_excerpts = False
                 self.dispatcher.release(job, delay_ms / 1000, now)

@@ -188,6 +188,8 @@ class GroupActivity:
     blocked: Sequence[Blocked]
     oldest: JobStatus | None
     overdue: JobStatus | None
+    is_paused: bool = False
+    """See `GroupOverview.is_paused`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -10,7 +10,7 @@ import logging
 import math
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final, Protocol
 
@@ -292,9 +292,10 @@ class Coordination:
                     self._pass_down(ActivityFrame(key, await in_thread(runner.overview.activity)))
 
     def _pass_down(self, frame: ActivityFrame) -> None:
+        for_last_release = frame._replace(activity=replace(frame.activity, is_paused=False))
         for peer in self._election.followers(frame.key):
             if (pipe := self._downstreams.get(peer)) is not None:
-                pipe.send(frame)
+                pipe.send(frame if pipe.has_leases else for_last_release)
 
     # The streams.
 

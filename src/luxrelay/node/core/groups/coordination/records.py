@@ -20,8 +20,8 @@ from luxrelay.node.core.access.topic_limit import TopicLimit
 
 _WITH_LOCAL_FIELDS: Final = (Caller, Missed, TopicLimit)
 """Their fields that do not count for equality refer to one relay's state."""
-_LEASE_FIELDS: Final = frozenset({"leases", "chained", "release_records", "chained_by"})
-"""A relay of 0.9.0 does not know these, and only a member that has leases gives them a value."""
+_NEW_FIELDS: Final = frozenset({"leases", "chained", "release_records", "chained_by", "is_paused"})
+"""A relay of 0.9.0 does not know these, so they have no value on a stream to one."""
 
 
 class Converter(NamedTuple):
@@ -96,7 +96,7 @@ def _record(kind: Any) -> Converter:
         raise TypeError(kind)
     members = {x: converter(hint) for x, hint in hints.items()}
     make: Callable[..., Any] = kind
-    optional = _LEASE_FIELDS & members.keys()
+    optional = _NEW_FIELDS & members.keys()
 
     def write(record: Any) -> dict[str, Any]:
         value = {name: each.write(getattr(record, name)) for name, each in members.items()}
