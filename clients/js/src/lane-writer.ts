@@ -247,7 +247,7 @@ export class LaneWriter {
   async turn(spools: readonly Spool[]): Promise<void> {
     this.#spools = spools;
     const { store } = this.#options;
-    this.trouble = "another tab or process is publishing with this key";
+    this.trouble = "another tab or process is publishing with this signing key";
     const release = await storing(this.#name, () => store.lock(this.#name, this.#relays.signal));
     this.trouble = "";
     try {

@@ -21,7 +21,9 @@ _SECTIONS: Final = {
         Command("dev", "node.dev", "run a local relay and make it the current context"),
         Command("pub", "pub", "publish messages and wait until they are stored"),
         Command("sub", "sub", "print the messages of topics, stored ones first"),
-        Command("table", "table", "print the newest record of each key of a topic, or of one key"),
+        Command(
+            "table", "table", "print the newest record of each record key of a topic, or of one"
+        ),
         Command("request", "request", "send a request and print its reply"),
         Command("topics", "topics", "list a relay's topics with their counts and last activity"),
         Command(

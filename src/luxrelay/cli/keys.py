@@ -32,7 +32,7 @@ def register(commands: SubParsers) -> None:
     """Add the command."""
     keys = commands.add_parser("keys", help="create and show signing keys")
     actions = keys.add_subparsers(dest="action", metavar="ACTION", required=True)
-    summary = "write a new key to FILE; an existing file is never replaced"
+    summary = "write a new signing key to FILE; an existing file is never replaced"
     new = add_command(actions, "new", summary, "luxrelay keys new alice.pem --passphrase", _new)
     new.add_argument(
         "--scheme",
@@ -50,13 +50,13 @@ def register(commands: SubParsers) -> None:
         metavar="FILE",
         help="encrypt the key; first line of FILE is the passphrase",
     )
-    summary = "show the public key of the key in FILE"
+    summary = "show the public half of the signing key in FILE"
     show = add_command(actions, "show", summary, "luxrelay keys show alice.pem", _show)
     add_passphrase_file(show)
     export = add_command(
         actions,
         "export-public",
-        "print the senderPubKey field of the key in FILE as hex",
+        "print the senderPubKey field of the signing key in FILE as hex",
         "luxrelay keys export-public alice.pem --out alice.pub",
         _export,
     )

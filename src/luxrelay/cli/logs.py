@@ -66,7 +66,7 @@ def register(commands: SubParsers) -> None:
         parser.add_argument("--json", action="store_true", help="print JSON")
     add_gateway(ship)
     ship.set_defaults(prepare=_prepare)
-    words = "the handler's key, beside which a user without a home has the spools"
+    words = "the handler's signing key, beside which a user without a home has the spools"
     listed.add_argument("--key", type=local_path, metavar="FILE", help=words)
     words += " (default: the file that the handler was given)"
     ship.add_argument("--key", type=local_path, metavar="FILE", help=words)
@@ -147,7 +147,9 @@ def _spools(
 ) -> list[LogSpool]:
     """Return the named spools, where a user's folder stands for all in it; without names, all."""
     if not (root.is_absolute() or named):
-        hint = "give the handler's key with --key, its XDG_STATE_HOME, or the spool's folder"
+        hint = (
+            "give the handler's signing key with --key, its XDG_STATE_HOME, or the spool's folder"
+        )
         raise InputError("the user has no writable home, so the spools are elsewhere", hint=hint)
     spools, folder = [], root.parent
     try:

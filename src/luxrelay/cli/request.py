@@ -64,7 +64,7 @@ def register(commands: SubParsers) -> None:
         "--responder",
         action="append",
         metavar="ADDRESS",
-        help="accept only a reply that this key has signed; repeat it (default: any key)",
+        help="accept only a reply of this signing key; repeat it (default: any sender)",
     )
     add_owner(parser, "in the topic of the replies, accept only one")
     parser.add_argument(

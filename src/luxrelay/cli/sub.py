@@ -101,7 +101,7 @@ def register(commands: SubParsers) -> None:
         "--sender",
         action="append",
         metavar="ADDRESS",
-        help="print only the messages that this key has signed; repeat it (default: any key)",
+        help="print only the messages of this signing key; repeat it (default: any sender)",
     )
     parser.add_argument(
         "--record-key",

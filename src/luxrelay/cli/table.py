@@ -21,7 +21,7 @@ def register(commands: SubParsers) -> None:
     parser = add_command(
         commands,
         "table",
-        "print the newest record of each key of a topic, or of one key",
+        "print the newest record of each record key of a topic, or of one",
         "luxrelay table /freight/1/shipments crate-17",
         _run,
     )
@@ -47,7 +47,7 @@ def register(commands: SubParsers) -> None:
         "--sender",
         action="append",
         metavar="ADDRESS",
-        help="count only the records that this key has signed; repeat it (default: any key)",
+        help="count only the records of this signing key; repeat it (default: any sender)",
     )
     add_owner(parser, "count only records")
 
@@ -72,7 +72,7 @@ def _run(arguments: argparse.Namespace) -> int:
 def _print_value(client: Client, arguments: argparse.Namespace) -> int:
     message = client.get(arguments.topic, arguments.key, senders=arguments.sender)
     if message is None:
-        print("luxrelay: the key has no value", file=sys.stderr)
+        print("luxrelay: the record key has no value", file=sys.stderr)
         return 1
     if arguments.raw:
         sys.stdout.buffer.write(message.payload)

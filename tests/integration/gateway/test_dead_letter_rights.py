@@ -66,7 +66,7 @@ def letters_once_decided(relay, eventually):
 def test_a_token_that_is_bound_to_keys_has_no_dead_letters(relay, issuer):
     """Its group goes on, also if it had the default topic for them."""
     bound = issuer.token(topics=ALL, senders=SENDERS)
-    with pytest.raises(ClientRefusedError, match="only with certain keys"):
+    with pytest.raises(ClientRefusedError, match="only certain signing keys"):
         relay.member(bound, dead_letters=PRIVATE)
     relay.member(issuer.token(topics=ALL)).close()
     assert relay.status().dead_letters == DEAD

@@ -303,5 +303,5 @@ def test_a_table_drops_a_key_that_is_revoked_while_it_reads_again_for_an_earlier
     with Client(firm.connection, owners=OWNERS) as reader, reader.table(TOPIC) as table:
         monkeypatch.setattr(HttpRelay, "table_page", page)
         publish_next()
-        eventually(lambda: "overwritten the key 'crate'" in table.incomplete, 30)
+        eventually(lambda: "overwritten the record key 'crate'" in table.incomplete, 30)
         assert not table

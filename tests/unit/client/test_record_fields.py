@@ -97,7 +97,7 @@ async def test_an_error_gives_back_the_arguments_of_each_call():
     ("payload", "options", "words"),
     [
         (b"x", {"key": "k", "deleted": True}, "a deletion has no payload"),
-        (b"", {"deleted": True}, "a deletion needs a key"),
+        (b"", {"deleted": True}, "a deletion needs a record key"),
         (b"x", {"key": ""}, "1 to 1024 bytes"),
         (b"x", {"key": b"k"}, "expected str"),
         (b"x", {"attributes": {"luxrelay.key": "k"}}, "luxrelay.key"),

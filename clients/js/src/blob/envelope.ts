@@ -88,7 +88,7 @@ export function envelopeBytes({ attributes, id, key, deleted, delayMs = 0 }: Mes
     count++;
   }
   if (deleted) {
-    if (!keyBytes) throw new ArgumentError("a deletion needs a key");
+    if (!keyBytes) throw new ArgumentError("a deletion needs a record key");
     bytes += LENGTHS_BYTES + DELETED.length;
     count++;
   }
@@ -96,7 +96,7 @@ export function envelopeBytes({ attributes, id, key, deleted, delayMs = 0 }: Mes
     throw new ArgumentError(`a message has up to ${ATTRIBUTES_MAX} attributes, of which a key is one`);
   }
   if (EMPTY_BYTES + bytes > ENVELOPE_BYTES_MAX) {
-    throw new ArgumentError("the attributes, the key and the id exceed 16 KiB; move large values into the payload");
+    throw new ArgumentError("the attributes, record key and id exceed 16 KiB; move large values into the payload");
   }
   return bytes || delayMs ? EMPTY_BYTES + bytes : 0;
 }

@@ -30,7 +30,7 @@ export function doubtOfKeys(merge: TableMerge<Version>): string {
   const { firstDisputed } = merge;
   if (first !== undefined) return overwritten(first);
   if (firstDisputed === undefined) return "";
-  return `the relays disagree whether the key ${quoted(firstDisputed)} is erased or overwritten`;
+  return `the relays disagree whether the record key ${quoted(firstDisputed)} is erased or overwritten`;
 }
 
 export function quoted(key: string): string {
@@ -38,7 +38,7 @@ export function quoted(key: string): string {
 }
 
 function overwritten(key: string): string {
-  return `other senders have overwritten the key ${quoted(key)}, so its value is not known`;
+  return `other senders have overwritten the record key ${quoted(key)}, so its value is not known`;
 }
 
 /** Throws if a key's newest record is of an unwanted sender. */

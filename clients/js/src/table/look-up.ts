@@ -32,7 +32,7 @@ export async function lookUp(
   if (doubt && relays.current.http.state.probe.needsWarning(doubt)) {
     warn(new Error(`${topic}: the value may be stale: ${doubt}`));
   }
-  if (merge.isErased(key)) throw new KeyErasedError(`${topic}: the key ${quoted(key)} is erased`);
+  if (merge.isErased(key)) throw new KeyErasedError(`${topic}: the record key ${quoted(key)} is erased`);
   requireNotOverwritten(merge, topic, key);
   return merge.values.get(key)?.message;
 }

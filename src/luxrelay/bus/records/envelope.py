@@ -106,7 +106,7 @@ class MessageEnvelope:
             raise BusArgumentError("a delay is between 0 and 10 years", where="delay")
         job_id = _bounded_bytes(self.id, "an", "id", ID_BYTES_MAX)
         if not _bounded_bytes(self.key, "a", "key", KEY_BYTES_MAX) and self.deleted:
-            raise BusArgumentError("a deletion needs a key", where="key")
+            raise BusArgumentError("a deletion needs a record key", where="key")
         _check_own(self.attributes)
         listed = [*self.groups, *(_CLUSTER + each for each in self.cluster)]
         listed += (_ORIGINAL + each for each in self.originals)
@@ -134,7 +134,7 @@ def _check_own(attributes: Mapping[str, str]) -> None:
         raise BusArgumentError(what, where="attributes")
     if KEY_ATTRIBUTE in attributes or DELETED_ATTRIBUTE in attributes:
         what = f"the names {KEY_ATTRIBUTE} and {DELETED_ATTRIBUTE} are reserved"
-        raise BusArgumentError(what, where="attributes", hint="give the record a key instead")
+        raise BusArgumentError(what, where="attributes", hint="give a record key instead")
 
 
 def _attribute_bytes(attributes: Mapping[str, str], before: int) -> bytes:

@@ -54,7 +54,7 @@ def register_people(actions: SubParsers) -> None:
         "--sender",
         action="append",
         metavar="WHO",
-        help="an address, a key field, or a name (all its keys); repeatable",
+        help="an address, a key field, or a name (all its signing keys); repeatable",
     )
     what.add_argument(
         "--list", type=local_path, metavar="FILE", help="file with one --sender value per line"

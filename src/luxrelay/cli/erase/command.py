@@ -108,7 +108,7 @@ def add_options(parser: argparse.ArgumentParser, key_place: str) -> None:
         "--key",
         type=local_path,
         metavar="FILE",
-        help=f"a key that node.erase_keys lists; - reads it from standard input (default: "
+        help=f"a signing key that node.erase_keys lists; - reads it from standard input (default: "
         f"{ERASE_KEY_FILE} {key_place})",
     )
     add_passphrase_file(parser)
@@ -344,5 +344,5 @@ def _confirm(arguments: argparse.Namespace) -> None:
     verb = "Erase" if arguments.retire is None else "Retire"
     if arguments.yes or confirmed(f"This cannot be undone. {verb}?"):
         return
-    what = "nothing was erased" if arguments.retire is None else "the key was not retired"
+    what = "nothing was erased" if arguments.retire is None else "the erase key was not retired"
     raise UsageError(what, hint="confirm with --yes")

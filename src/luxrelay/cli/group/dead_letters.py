@@ -68,7 +68,9 @@ def register(actions: SubParsers) -> None:
             metavar="ID",
             help="ids that `dead-letters` has shown, or jobs' own ids",
         )
-        command.add_argument("--record-key", metavar="KEY", help="those of the jobs with this key")
+        command.add_argument(
+            "--record-key", metavar="KEY", help="those of the jobs with this record key"
+        )
         command.add_argument(
             "--all", action="store_true", help="all that nobody has retried or skipped yet"
         )
@@ -91,7 +93,7 @@ def _show(arguments: argparse.Namespace) -> int:
         print("no dead letters")
     gone = without_letter(arguments, found, record)
     for each in (each for each in gone if each.letter_id not in record.retrying):
-        what = f"a key of the group {each.group} is parked behind a letter that is gone"
+        what = f"a record key of the group {each.group} is parked behind a letter that is gone"
         how = f"`group skip` takes its id, {each.letter_id.hex()[:ID_CHARS]}"
         print(printable(f"luxrelay: warning: {what}; {how}"), file=sys.stderr)
     return 0

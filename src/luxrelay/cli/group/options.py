@@ -18,7 +18,7 @@ def add_group_settings(options: argparse._ArgumentGroup, ordered_also: str = "")
         "--ordered-by-key",
         action="store_true",
         default=None,
-        help="deliver each key's jobs one at a time, in order, and different keys side by side",
+        help="deliver each record key's jobs one at a time, in order, and other keys side by side",
     )
     order.add_argument(
         "--ordered",
@@ -43,7 +43,7 @@ def add_group_settings(options: argparse._ArgumentGroup, ordered_also: str = "")
     options.add_argument(
         "--ids-per-sender",
         action=argparse.BooleanOptionalAction,
-        help="run jobs of different senders also if they have the same id or key",
+        help="run jobs of different senders also if they have the same id or record key",
     )
 
 

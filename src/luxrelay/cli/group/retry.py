@@ -67,7 +67,7 @@ def _chosen(
     """Return the letters to retry, the oldest job first, and how many were left out."""
     if (key := arguments.record_key) and not (found := [x for x in found if x.letter.key == key]):
         hint = "see `luxrelay group dead-letters`"
-        raise InputError("no dead letter has this key", where=key[:64], hint=hint)
+        raise InputError("no dead letter has this record key", where=key[:64], hint=hint)
     # A retry that is under way is asked for again, which only shows whether it is safe by now.
     if not arguments.ids:
         found = [each for each in found if not record.has(each)]

@@ -23,7 +23,7 @@ def skip(arguments: argparse.Namespace) -> int:
         parked = [each for each in gone if each.key_hash == key_hash(key)]
         if not (chosen or parked):
             hint = "give an id from `group dead-letters`, which also names letters that are gone"
-            raise InputError("no dead letter has this key", where=key[:64], hint=hint)
+            raise InputError("no dead letter has this record key", where=key[:64], hint=hint)
     for given in arguments.ids:
         prefix = given.lower().removeprefix("0x")
         own = [each for each in gone if prefix and each.letter_id.hex().startswith(prefix)]

@@ -74,7 +74,7 @@ def chosen_key(arguments: argparse.Namespace) -> SigningKey:
     """Return the key that --key names, else the user's default one."""
     if arguments.key is not None:
         return open_key(arguments.key, arguments.passphrase_file)
-    with file_errors(config_folder(), "the default key"):
+    with file_errors(config_folder(), "the default signing key"):
         make_folder(config_folder())
     return sender_key(config_folder() / "sender.pem")
 

@@ -27,12 +27,14 @@ def add_record_fields(parser: argparse.ArgumentParser) -> None:
         help="what the messages are about, such as an order's number; --key is the signing key",
     )
     parser.add_argument(
-        "--key-field", metavar="NAME", help="take each message's key from this field of its JSON"
+        "--key-field",
+        metavar="NAME",
+        help="take each message's record key from this field of its JSON",
     )
     parser.add_argument(
         "--delete",
         action="store_true",
-        help="in place of a payload, publish that the record's key has no value any more",
+        help="in place of a payload, publish that the record key has no value any more",
     )
 
 
@@ -55,7 +57,7 @@ class RecordFields:
         if arguments.delete and "key" not in self._names:
             if shared["key"] is None:
                 hint = "give --record-key or --key-field"
-                raise UsageError("a deletion needs a key", where="--delete", hint=hint)
+                raise UsageError("a deletion needs a record key", where="--delete", hint=hint)
             if arguments.text or arguments.file is not None or self._names:
                 hint = "give no TEXT, --file or --id-field"
                 raise UsageError("a deletion has no payload", where="--delete", hint=hint)

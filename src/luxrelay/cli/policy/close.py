@@ -73,7 +73,7 @@ def _close(arguments: argparse.Namespace) -> int:
                 what = f"the relay has another policy in force than {first}"
                 raise UsageError(what, where=url, hint="wait until `luxrelay policy show` agrees")
         if not identity_access(policy.owner, key.public_field):
-            raise UsageError("the key is not the policy's owner", where=str(arguments.key))
+            raise UsageError("the signing key is not the policy's owner", where=str(arguments.key))
         closure = _survey(
             clients, verified_policy(clients, name, key), policy, strict=arguments.strict
         )

@@ -58,8 +58,8 @@ def register(actions: SubParsers) -> None:
     parser = add_command(
         actions,
         "replace-key",
-        "list a writer's new key, and retire the old one, whose messages stay valid; name every "
-        "relay",
+        "list a writer's new signing key, and retire the old one, whose messages stay valid; "
+        "name every relay",
         "luxrelay policy replace-key --topic /chat/1/room --key owner.pem --old HEX --new HEX",
         _run,
     )
@@ -256,7 +256,7 @@ def _lists(policy: NamespacePolicy, writer: Identity) -> bool:
 def _check(document: SignedPolicy, old: Identity, new: Identity, key: SigningKey) -> None:
     policy = document.policy
     if not identity_access(policy.owner, key.public_field):
-        raise UsageError("the key is not the policy's owner", where="--key")
+        raise UsageError("the signing key is not the policy's owner", where="--key")
     if policy.writers_mode is not WritersMode.ALLOWLIST:
         raise UsageError("the policy has no list of writers")
     if _address(old) == _address(new):

@@ -200,7 +200,10 @@ def _erasures(verdict: ExportVerdict) -> Iterator[tuple[str, str]]:
     for key in sorted(verdict.erased_by):
         yield "ordered", f"by {key.hex()}"
     if verdict.unordered and (verdict.erased_by or verdict.other_erase_keys):
-        yield "unordered", f"{verdict.unordered:,} of them, which no order of a named key explains"
+        yield (
+            "unordered",
+            f"{verdict.unordered:,} of them, which no order of a named signing key explains",
+        )
         for key in sorted(verdict.other_erase_keys):
             yield "ignored", f"the orders of {key.hex()}, which --erased-by does not name"
 

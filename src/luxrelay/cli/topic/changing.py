@@ -189,7 +189,7 @@ class ClusterSession:
         digits = self._key.public_field.hex()
         if digits not in {*self._cluster["operatorKeys"], *self._cluster["eraseKeys"]}:
             raise UsageError(
-                f"{self._cluster['relay']} does not list the key",
+                f"{self._cluster['relay']} does not list the signing key",
                 where="--key",
                 hint=f'add "{digits}" to node.operator_keys, and restart each relay',
             )

@@ -130,7 +130,7 @@ def _add_settings(parser: argparse.ArgumentParser) -> None:
         "--no-queue", dest="queue_groups", action="store_const", const=[], help="make it no queue"
     )
     for option, text in (
-        ("--keep-latest", "keep the newest record of each key"),
+        ("--keep-latest", "keep the newest record of each record key"),
         ("--packs", "let senders pack records unasked"),
         ("--compress", "have senders compress their packs"),
     ):

@@ -42,4 +42,6 @@ def _text(value: bytes) -> str:
     try:
         return value.decode()
     except UnicodeDecodeError:
-        raise BusArgumentError("the text is not UTF-8", where="attributes, id or key") from None
+        raise BusArgumentError(
+            "the text is not UTF-8", where="attributes, id or record key"
+        ) from None

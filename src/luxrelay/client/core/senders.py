@@ -35,7 +35,7 @@ def addresses(given: Any, where: str) -> list[bytes]:
         raise ClientArgumentError(
             f"one or more addresses of {ADDRESS_BYTES} bytes are expected",
             where=where,
-            hint="`luxrelay keys show FILE` prints the address of a key",
+            hint="`luxrelay keys show FILE` prints the address of a signing key",
         )
     return found
 

@@ -282,7 +282,7 @@ class LogShipper:
             except KeyFileError as error:
                 # Without the file the disk is full, which the writer reports.
                 if self._own_key is None and fs.exists(path):
-                    report(f"{path}: {error.what}; this process signs with a key of its own")
+                    report(f"{path}: {error.what}; this process uses a signing key of its own")
         self._own_key = self._own_key or SigningKey.generate()
         return self._own_key
 

@@ -66,7 +66,7 @@ class StateFile:
         """Return a state that was read, unless it is of a newer version or another namespace."""
         self.check_version(state)
         if state["namespace"] != self._owner:
-            raise OSError(0, "it belongs to another topic or key")
+            raise OSError(0, "it belongs to another topic or signing key")
         return state
 
     def check_version(self, state: Any) -> None:

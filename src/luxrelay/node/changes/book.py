@@ -27,7 +27,7 @@ from luxrelay.node.core.access.tokens import Token, token_of
 from luxrelay.node.core.fitness.assessment import Problem
 
 _WARN_FILL: Final = 0.7
-_NEW_KEY: Final = "replace the key that has signed them, which frees their room"
+_NEW_KEY: Final = "replace the signing key that has signed them, which frees their room"
 
 
 class BookState(NamedTuple):

@@ -146,7 +146,7 @@ class ChangeCalls:
             if digests <= known.has:
                 state = "in force" if digests.isdisjoint(known.waiting) else "waits"
             elif known.keys is not None and not keys.issubset(known.keys):
-                why = "it does not list the key"
+                why = "it does not list the signing key"
             text = peer_text(peer)
             found.append({"id": text, "name": names.get(text, ""), "state": state, "why": why})
         return found

@@ -390,8 +390,8 @@ class ChangeKeeper:
             remedy = "set the intended value again; `luxrelay topic describe` shows both"
             yield Problem("changes", text, remedy, failing=False)
         if unlisted:
-            text = f"a key that is no longer listed has set {', '.join(unlisted[:_SHOWN_MAX])}, "
-            text += "so a new relay would lack that"
+            text = "a signing key that is no longer listed has set "
+            text += f"{', '.join(unlisted[:_SHOWN_MAX])}, so a new relay would lack that"
             yield Problem("changes", text, "run `luxrelay cluster adopt`", failing=False)
 
 

@@ -52,8 +52,8 @@ class Displacements:
                 f"{share:.0%} of their room, the last at {kept[-1].seq:,} of "
                 f"{self._lane_of(kept[-1])}",
                 "beyond it they are dropped; list the relays in one order in all processes that "
-                "share this key, and keep their files across restarts. /v1/displaced lists the "
-                "messages",
+                "share this signing key, and keep their files across restarts. /v1/displaced "
+                "lists the messages",
                 failing=False,
             )
         if lost := [each for each in records if isinstance(each, DisplacedLoss)]:

@@ -16,7 +16,7 @@ _METRICS: Final = (
     (gauge_family, "delayed", "Jobs of a group that wait for a delay, a retry or such a job."),
     (gauge_family, "running", "Jobs that a group's members have."),
     (gauge_family, "unacknowledged", "Jobs that members have, or that await a retry."),
-    (gauge_family, "parked_keys", "Keys whose jobs wait behind a dead letter."),
+    (gauge_family, "parked_keys", "Record keys whose jobs wait behind a dead letter."),
     (gauge_family, "members", "Connected members of a consumer group."),
     (gauge_family, "peer_members", "Its members at the configured peers."),
     (counter_family, "redelivered", "Deliveries of a consumer group after a message's first."),

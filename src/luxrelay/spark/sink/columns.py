@@ -145,7 +145,7 @@ class Columns:
             try:
                 envelope, size = _envelope(cells, payload)
             except BusArgumentError as error:
-                why = f"its attributes, id, key or delay cannot be sent: {error.what}"
+                why = f"its attributes, id, record key or delay cannot be sent: {error.what}"
                 invalid.take(topic, why, "correct them, or use null")
                 continue
             if envelope and envelope.deleted and payload:

@@ -26,7 +26,9 @@ def read_key(file: str) -> SigningKey:
             error.hint = f"`luxrelay keys new` makes one; {EVERYWHERE}"
         raise
     if encrypted:
-        hint = "a task cannot ask for it: give the sink a key of its own, without a passphrase"
+        hint = (
+            "a task cannot ask for it: give the sink a signing key of its own, without a passphrase"
+        )
         raise KeyFileError("the key needs its passphrase", where=str(path), hint=hint)
     return read_key_file(path)
 

@@ -75,7 +75,9 @@ class SinkOptions(GatewayOptions):
         own = {key: value for key, value in given.items() if key not in _OF_SPARK}
         values = cls.values_of(own, _TABLE, _MISTAKES)
         if "keyfile" not in given:
-            hint = "give the path of a key from `luxrelay keys new`, readable where tasks run"
+            hint = (
+                "give the path of a signing key from `luxrelay keys new`, readable where tasks run"
+            )
             raise refusal("option keyFile is missing", hint)
         parsed = cls(**values)
         if parsed.writer_id and not parsed.derive_keys:

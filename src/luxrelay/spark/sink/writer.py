@@ -102,7 +102,7 @@ def _require_alone(task: TaskContext) -> None:
         raise refusal(what, "call repartition(1) before the write")
     if (task.getLocalProperty("spark.speculation") or "").strip().lower() == "true":
         what = "with deriveKeys=false a speculative task would compete for the lane"
-        raise refusal(what, "turn spark.speculation off, or derive keys")
+        raise refusal(what, "turn spark.speculation off, or derive signing keys")
 
 
 class RelayWriter(_Writer, DataSourceArrowWriter):

@@ -113,7 +113,7 @@ class LatestReader(DataSourceReader):
             reason = table.incomplete
             newest = [*table.values()]
         if reason:
-            what = f"the table may be stale or lack keys: {reason}"
+            what = f"the table may be stale or lack record keys: {reason}"
             if selection.fail_on_data_loss:
                 hint = "run again later, or accept it with failOnDataLoss=false"
                 raise ArchiveError(what, where=topic, hint=hint, code="archive.data_loss")

@@ -172,7 +172,7 @@ def test_a_bad_row_is_named_before_any_record_is_given(column, value, says):
         ({"payload": ["a"], "attributes": [["a"]]}, "not a map of strings"),
         ({"payload": ["a"], "attributes": [[["a"], ["b", "c", "d"]]]}, "not a map of strings"),
         ({"payload": ["a"], "deleted": [1]}, "not bool"),
-        ({"payload": [""], "deleted": [True]}, "a deletion needs a key"),
+        ({"payload": [""], "deleted": [True]}, "a deletion needs a record key"),
         ({"payload": ["a"], "key": ["a"], "KEY": ["b"]}, "two columns"),
     ],
 )

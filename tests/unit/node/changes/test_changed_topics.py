@@ -123,7 +123,7 @@ def test_a_full_book_warns_refuses_and_has_room_again_with_a_new_key(tmp_path, m
     full.add(changes)
     full.note_in_force([each.digest for each in changes])
     assert "100 %" in next(full.problems()).text
-    with pytest.raises(NodeError, match="replace the key"):
+    with pytest.raises(NodeError, match="replace the signing key"):
         full.add([change(time_ms=3).signed(old)])
     book_of(new).add([adopted := change(*changes).signed(new)])
     assert book_of(new).state.digests == {adopted.digest}

@@ -59,8 +59,8 @@ _STILL_QUEUED: Final = (
 )
 _CLOSING: Final = "closing gives them up, and its error has their payloads"
 KEPT_IN_OUTBOX: Final = (
-    "each unanswered message is kept in the outbox and will be sent by the next run with this key, "
-    "so publishing it again makes a duplicate"
+    "each unanswered message is kept in the outbox and will be sent by the next run with this "
+    "signing key, so publishing it again makes a duplicate"
 )
 _WITHDRAWN: Final = "any relay that got it says that it has not stored it: publish it again"
 _IN_DOUBT: Final = "send them a second time only if a duplicate is harmless"

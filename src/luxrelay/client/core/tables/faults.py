@@ -40,12 +40,12 @@ def doubtful_key(merge: TableMerge[TopicMessage]) -> str:
     if (key := min(merge.overwritten.copy(), default=None)) is not None:
         return _overwritten(key)
     if (key := merge.first_disputed()) is not None:
-        return f"the relays disagree whether the key {key!r:.100} is erased or overwritten"
+        return f"the relays disagree whether the record key {key!r:.100} is erased or overwritten"
     return ""
 
 
 def _overwritten(key: str) -> str:
-    return f"other senders have overwritten the key {key!r:.100}, so its value is not known"
+    return f"other senders have overwritten the record key {key!r:.100}, so its value is not known"
 
 
 def require_not_overwritten(merge: TableMerge[TopicMessage], topic: str, key: str) -> None:
@@ -63,5 +63,5 @@ def value_of(merge: TableMerge[TopicMessage], topic: str, key: str) -> TopicMess
         return version[3]
     require_not_overwritten(merge, topic, key)
     if merge.is_erased(key):
-        raise KeyErasedError(f"the key {key!r:.100} is erased", where=topic)
+        raise KeyErasedError(f"the record key {key!r:.100} is erased", where=topic)
     return None

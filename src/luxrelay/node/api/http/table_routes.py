@@ -49,7 +49,7 @@ def table_routes(relay: Relay) -> list[Route]:
         read(
             "/v1/table",
             partial(_page, relay),
-            "The newest record of each key of a topic, and then their changes",
+            "The newest record of each record key of a topic, and then their changes",
             "TablePage",
             *TOPIC_PARAMS,
             Param(
@@ -72,10 +72,15 @@ def table_routes(relay: Relay) -> list[Route]:
         read(
             "/v1/table/key",
             partial(_key, relay),
-            "The newest record of one key",
+            "The newest record of one record key",
             "TableKey",
             *TOPIC_PARAMS,
-            Param(name="key", kind=text_of(1, KEY_BYTES_MAX), required=True, sentence="The key."),
+            Param(
+                name="key",
+                kind=text_of(1, KEY_BYTES_MAX),
+                required=True,
+                sentence="The record key.",
+            ),
             _ALL,
             sentence="value is the record without its proof; null if the key has none.",
             by_topic=True,

@@ -43,10 +43,14 @@ _MAY_STOP: Final = frozenset({Code.TIMESTAMP_INVALID, Code.BLOB_TOO_LARGE, Code.
 BEHIND_REFUSED: Final = ignore(
     Code.SEQUENCE_GAP, "an earlier message of its lane in the request was refused; sign it again"
 )
-_ANOTHERS_TURN: Final = ignore(Code.RATE_LIMITED, "another process with this key has its turn", 50)
-_HANDING_OVER: Final = ignore(Code.RATE_LIMITED, "this key is moving to another relay", 50)
+_ANOTHERS_TURN: Final = ignore(
+    Code.RATE_LIMITED, "another process with this signing key has its turn", 50
+)
+_HANDING_OVER: Final = ignore(Code.RATE_LIMITED, "this signing key is moving to another relay", 50)
 _ELSEWHERE: Final = ignore(
-    Code.CATCHING_UP, "this key is in use at several relays, so another takes its messages now", 250
+    Code.CATCHING_UP,
+    "this signing key is in use at several relays, so another takes its messages now",
+    250,
 )
 
 

@@ -162,7 +162,7 @@ def require_dead_letters(caller: Caller, topic: str) -> None:
 def _refusal(caller: Caller, topic: str) -> str:
     """Return why a token allows no dead letters in a topic; empty if it does."""
     if caller.senders is not None:
-        return "the token may publish only with certain keys, and dead letters have the relay's"
+        return "the token allows only certain signing keys, and dead letters have the relay's"
     naming = replace(caller, topics=caller.topics and caller.topics.for_request([topic]))
     try:
         authorize(naming, Scope.PUBLISH, topics=[topic_namespace(topic)])

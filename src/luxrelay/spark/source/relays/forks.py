@@ -499,7 +499,7 @@ def _other_numbering(lane: bytes, away: Collection[str]) -> SyncUnreachableError
     return SyncUnreachableError(
         f"no relay that can be read serves the lane {lane.hex()} as it was read",
         where=", ".join(sorted(away)),
-        hint="its key publishes at two clusters; start this relay, so that they can be compared",
+        hint="its sender publishes at two clusters; start this relay, so that they can be compared",
     )
 
 

@@ -488,7 +488,7 @@ class _Readers:
         if relay not in self._named and not all(kept):
             self._named.add(relay)
             seq = page.messages[kept.index(False)].seq
-            warn_of_bad_copy(relay, namespace, seq, "it does not have the key of its lane")
+            warn_of_bad_copy(relay, namespace, seq, "it does not have the signing key of its lane")
         return replace(page, messages=[*compress(page.messages, kept)])
 
     def _answers(

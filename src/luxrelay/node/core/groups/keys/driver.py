@@ -158,7 +158,7 @@ class KeyDriver:
             return
         if self.parked() or any(lane.on_disk.rows for lane in self._state.lanes.values()):
             raise GatewayError(
-                "it cannot change while jobs wait behind their keys",
+                "it cannot change while jobs wait behind their record keys",
                 where="join.idsPerSender",
                 hint="retry or skip the group's dead letters, and let it finish its backlog first",
                 code="gateway.conflict",
