@@ -115,6 +115,7 @@ def test_a_returning_relay_takes_no_token_before_it_has_asked_its_peers(relays):
     relays.kill(3)
     revoke(relays, 1, relays.token.split("_")[1], action="revoke", wait_s=0)
     relays.edit(r"\nerase_keys = .*", "", 3)  # or it opens no port while it waits for orders
+    relays.edit(r"\[gossip\]", "[gossip]\ndial_ms = 60000", 3)  # a failed dial ends the wait
 
     os.kill(informed := relays.at(1).pid, signal.SIGSTOP)
     with ThreadPoolExecutor() as pool:

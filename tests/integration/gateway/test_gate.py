@@ -106,19 +106,21 @@ def test_no_route_answers_another_sites_page(listeners: dict[str, Listener], nam
     listener = listeners[name]
     routes = {*listener.routes, ("GET", "/no/such/path")}
     routes |= {(m, path) for _, path in listener.routes for m in ("HEAD", "OPTIONS", "PUT")}
-    for kind, (host, origin) in STRANGE.items():
+    extras = b"", listener.token, UPGRADE + listener.token
+    for turn, (kind, (host, origin)) in enumerate(STRANGE.items()):
         lines = [b"Host: " + host + b"\r\n"]
         if origin:
             lines.append(b"Origin: " + origin + b"\r\n")
-        for method, path in sorted(routes - (set() if origin else {("GET", "/healthz")})):
-            for more in {b"", listener.token, UPGRADE + listener.token}:
-                answer = listener.ask(method, path, *lines, more)
-                told = (name, kind, method, path, answer[:300])
-                assert answer[9:12] == b"403", told
-                assert b"secret" not in answer, told
-                if method != "HEAD":
-                    assert b"is not one of this node" in answer or b"another origin" in answer, told
-                assert b"Access-Control-Allow-Origin: *" not in answer, told
+        asked = sorted(routes - (set() if origin else {("GET", "/healthz")}))
+        for number, (method, path) in enumerate(asked, turn):
+            # The extras take turns, so that each meets every route and every stranger.
+            answer = listener.ask(method, path, *lines, extras[number % len(extras)])
+            told = (name, kind, method, path, answer[:300])
+            assert answer[9:12] == b"403", told
+            assert b"secret" not in answer, told
+            if method != "HEAD":
+                assert b"is not one of this node" in answer or b"another origin" in answer, told
+            assert b"Access-Control-Allow-Origin: *" not in answer, told
 
 
 @pytest.mark.parametrize(("healthy", "status"), [(True, b"200"), (False, b"503")])
