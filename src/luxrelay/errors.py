@@ -934,13 +934,14 @@ class PublishError(RemoteError):
     options: Sequence[Mapping[str, Any]] = ()
     """The attributes, id, key and delay of each, as keyword arguments of ``publish``."""
     withdrawn: bool = False
-    """From ``publish`` or ``send``: its message is not stored and never will be, so publishing it
-    again makes no duplicate. If False, it may be stored already, or later."""
+    """Whether the message of ``publish`` or ``send`` is not stored and never will be, so publishing
+    it again makes no duplicate. If False, it may be stored already, or later."""
     unsent: Any = None
-    """From ``send_arrow``: a table of the rows that were not queued. None of them is among
+    """A table of the rows that ``send_arrow`` has not queued. None of them is among
     ``payloads``."""
     budget: Any = None
-    """If a user's budget is full, its ``unit``, ``limit``, ``excess`` and ``frees_in_ms``."""
+    """If a user's budget is full, this has its ``unit``, ``limit``, ``excess`` and
+    ``frees_in_ms``."""
 
 
 class ReplicationError(PublishError):
@@ -950,7 +951,7 @@ class ReplicationError(PublishError):
     copies: int = 0
     """How many trusted relays have signed for the message that has the fewest."""
     receipts: Sequence[Any] = ()
-    """From a single call: the `luxrelay.client.Receipt` of each message, with ``stored_by``."""
+    """The `luxrelay.client.Receipt` of each message of a single call, with ``stored_by``."""
 
 
 class RequestTimeoutError(RemoteError):

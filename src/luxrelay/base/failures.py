@@ -34,7 +34,7 @@ class FailureLog:
         self._lock = threading.Lock()
         self._counts: dict[str, int] = {}
         self._logged: dict[str, tuple[float, int]] = {}
-        """For each kind, when it was last logged and its count at that time."""
+        """Maps each kind to when it was last logged and its count at that time."""
 
     def counts(self) -> dict[str, int]:
         """Return how many failures of each kind there were."""

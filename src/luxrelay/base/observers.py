@@ -20,7 +20,7 @@ class Observers[*Event]:
         # An ordered set: each of thousands of waiting clients may come and go for one event.
         self._observers: dict[Callable[[*Event], object], None] = {}
         self._listed: tuple[Callable[[*Event], object], ...] | None = ()
-        """The same for `notify`; None after a change."""
+        """A copy of the subscribers for `notify`; None after a change."""
         self._lock = threading.Lock()
 
     def subscribe(self, observer: Callable[[*Event], object]) -> None:

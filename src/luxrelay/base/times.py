@@ -22,7 +22,8 @@ _TIME: Final = re.compile(
     re.VERBOSE | re.ASCII,
 )
 _ZONE: Final = re.compile(r"(.*\S)(?: \[?|\[)([A-Za-z]+(?:/[\w+-]+){1,2})\]?", re.ASCII)
-"""Only names such as Europe/Oslo: an abbreviation such as CST stands for several zones."""
+"""Matches only zone names such as Europe/Oslo: an abbreviation such as CST stands for several
+zones."""
 _MILLISECONDS: Final = re.compile(r"\d{13}|\d{1,20} MS", re.ASCII)
 _OFFSET_MAX: Final = timedelta(hours=14)
 """No time zone is further from UTC; 2026-12-24-18:00 is a time with the wrong separator."""

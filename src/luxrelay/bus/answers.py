@@ -72,15 +72,17 @@ class Head:
     floor_ms: int = field(default=0, compare=False)
     """No deleted message is dated later, Unix milliseconds; 0 if not known."""
     evicted_seq: int = field(default=0, compare=False)
-    """On the sync port: the highest sequence that was deleted before it expired."""
+    """The highest sequence that was deleted before it expired. Only the sync port reports it."""
     erased: tuple[tuple[int, int], ...] = field(default=(), compare=False)
     """The ranges of sequences that an operator has erased."""
     partly_erased: tuple[tuple[int, int], ...] = field(default=(), compare=False)
     """Those of packs of which only some records were erased; the relay serves the others."""
     erasures: tuple[tuple[int, int, int], ...] = field(default=(), compare=False)
-    """On the sync port: the first sequence, last sequence and time of erasures, oldest first."""
+    """The first sequence, last sequence and time of each erasure, oldest first. Only the sync port
+    reports them."""
     pauses: tuple[tuple[int, int], ...] = field(default=(), compare=False)
-    """On the sync port: the last sequence and newest timestamp before each long pause."""
+    """The last sequence and newest timestamp before each long pause. Only the sync port reports
+    them."""
 
     @property
     def newest_ms(self) -> int:
@@ -178,7 +180,7 @@ class Gap:
     newest_ms: int = field(default=0, compare=False)
     """No deleted message of the lane is dated later, Unix milliseconds; 0 if it is not known."""
     erased: bool = field(default=False, compare=False)
-    """Beside the reason ``evicted``: an operator has erased them."""
+    """Whether an operator has erased the messages; the reason is then ``evicted``."""
     records: tuple[int, ...] = ()
     """If only some records of a pack are missing, their indexes; the others were delivered."""
     first_ms: int = field(default=0, compare=False)

@@ -113,7 +113,7 @@ class FinalityStatement:
     signer: bytes = b""
     """The signer's key field."""
     signature: bytes = b""
-    """Over `digest`; empty until signed."""
+    """The signature of `digest`; empty until it is signed."""
 
     def __post_init__(self) -> None:
         """Refuse what has no encoding."""

@@ -67,7 +67,7 @@ def check_blob(header: MsgHeader, blob: bytes, received: KzgCommitment | None = 
 
 
 def check_wire_blob(header: MsgHeader, blob: bytes) -> Verdict:
-    """Like `check_blob`, but require the proofs of a KZG payload, and so never commit again."""
+    """Check as `check_blob` does, but require a KZG payload's proofs instead of making them."""
     if header.flags & c.FLAG_KZG_COMMITMENT and len(blob) != wire_len(header):
         return reject(
             Code.BLOB_MISMATCH,

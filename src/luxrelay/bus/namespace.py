@@ -27,7 +27,8 @@ _U64: Final = Struct(">Q")
 RESERVED_FIRST_BYTES: Final = frozenset({0x00, 0x01, 0xFF})
 """System, chain-specific and test ranges of LP-6410, by first byte (S3): 1.2 % of all hashes."""
 RESERVED_FIRST_BYTES_6495: Final = RESERVED_FIRST_BYTES | frozenset(range(0x10))
-"""The same with the ranges that LP-6495 keeps for chains to come: 6.6 % of all hashes."""
+"""The reserved first bytes, and those that LP-6495 keeps for chains to come: 6.6 % of all
+hashes."""
 MAX_PATH_BYTES: Final = 4096
 """Longest path, identifier or content topic that is hashed into an id."""
 ROLLS_MAX: Final = 64

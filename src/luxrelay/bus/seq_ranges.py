@@ -130,7 +130,8 @@ class ToldGaps:
     """The reported gaps that may still be filled; a subscriber needs only a copy to resume."""
 
     ranges: dict[NamespaceId, list[tuple[int, int]]] = field(default_factory=dict)
-    """By namespace, ascending; `GAPS_MAX` of each, the oldest are forgotten."""
+    """Maps each namespace to its reported gaps, ascending; beyond `GAPS_MAX` the oldest are
+    forgotten."""
     _filled: tuple[NamespaceId, int] | None = None
     _read: OrderedDict[int, None] = field(default_factory=OrderedDict, compare=False, repr=False)
     """Hashes of the last `READ_MAX` headers that the subscriber fetched to fill gaps."""

@@ -107,7 +107,7 @@ class ExceededBudget(NamedTuple):
     limit: int
     """The size of the budget."""
     excess: int
-    """By how much the message would exceed it."""
+    """The amount by which the message would exceed the budget."""
     frees_in_ms: int | None
     """When enough of the user's messages will have expired; None if expiry does not help."""
 
@@ -124,7 +124,7 @@ class Verdict:
     code: Code = Code.OK
     """Why; ``Code.OK`` for an accepted message."""
     reason: str = ""
-    """For people: what was wrong, with the section that says so."""
+    """Says for people what was wrong."""
     retry_after_ms: int = 0
     """Milliseconds after which the same message may be accepted; 0 if waiting does not help."""
     budget: ExceededBudget | None = field(default=None, kw_only=True)
@@ -172,7 +172,7 @@ class Receipt(_Evidence):
     code: int = 0
     """Why (`luxrelay.bus.Code`); 0 for an accepted message."""
     reason: str = ""
-    """For people: what was wrong."""
+    """Says for people what was wrong."""
     stored: bool = False
     """The message is durable on the relay."""
     peers_sent: int = 0
@@ -196,11 +196,12 @@ class Receipt(_Evidence):
     superseded_by: bytes = b""
     """Content id of the message that won its slot, 32 bytes; sign again at ``expected_seq``."""
     stored_by: tuple[str, ...] = ()
-    """With ``replicas``: the peer ids of the relays whose storage receipts the client verified."""
+    """The peer ids of the relays whose storage receipts the client verified, if ``replicas`` was
+    given."""
     seq: int = 0
-    """From ``publish`` of a `Client`: the message's sequence in its lane."""
+    """The message's sequence in its lane, set by ``publish`` of a `Client`."""
     content_id: bytes = b""
-    """From the same: the ``header.content_id`` that its readers see, 32 bytes."""
+    """The ``header.content_id`` of 32 bytes that readers see, set by ``publish`` of a `Client`."""
     budget: ExceededBudget | None = None
     """Set if an end user's budget has no room for the message; not over gRPC."""
 

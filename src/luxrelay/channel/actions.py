@@ -56,7 +56,7 @@ class Broadcast:
     attempt: int = 0
     """0 for the first transmission, then the number of the retransmission."""
     acknowledges: int = 0
-    """For a sync message: how many messages of others it is the first to acknowledge."""
+    """Counts the messages of others that a sync message is the first to acknowledge."""
 
 
 @dataclass(slots=True)

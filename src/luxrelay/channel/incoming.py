@@ -55,7 +55,7 @@ class Missing:
     entry: HistoryEntry
     """The history entry that refers to it."""
     since: float
-    """Since when it is missing, in monotonic seconds."""
+    """The time since which the message is missing, in monotonic seconds."""
     recalled: bool = False
     """It was delivered, and the layer above needs it again."""
 

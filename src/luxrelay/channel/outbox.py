@@ -102,7 +102,7 @@ class ChannelOutbox:
 
     @property
     def acknowledging(self) -> dict[int, int]:
-        """For each unsettled ticket, how many messages its sync message acknowledges."""
+        """Maps each unsettled ticket to how many messages its sync message acknowledges."""
         return {at: one.acknowledges for at, one in self._tickets.items() if one.acknowledges}
 
     def put(self, broadcast: Broadcast, now: float, now_ms: int) -> None:

@@ -105,8 +105,8 @@ class SegmentationConfig:
     completed_max: int = 10_000
     """Finished messages remembered, so that late segments do not begin them again."""
     stall_timeout_ms: int = 15_000
-    """Without a store: time without a new segment after which the largest partial message is given
-    up, if others wait for its room."""
+    """Without a store, the largest partial message is given up after this long without a new
+    segment, if others wait for its room."""
 
     def __post_init__(self) -> None:
         """Refuse what cannot work."""

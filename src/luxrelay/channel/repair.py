@@ -76,7 +76,7 @@ class Repair:
 
     @property
     def half_empty(self) -> bool:
-        """At least half of ``buffer_max`` is free."""
+        """Whether at least half of ``buffer_max`` is free."""
         return 2 * len(self._missing) <= self._config.buffer_max
 
     # Inputs

@@ -7,7 +7,7 @@ import heapq
 
 
 class Schedule:
-    """At most one time for each name."""
+    """Keeps at most one due time for each name."""
 
     def __init__(self) -> None:
         self._at: dict[str, float] = {}

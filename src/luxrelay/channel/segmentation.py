@@ -165,7 +165,7 @@ class Reassembly:
         return answer, self._drain()
 
     def add(self, sender_id: str, data: bytes, now: float) -> list[Outcome]:
-        """As `offer`, for a caller that acknowledges nothing and has room for its payload."""
+        """Add as `offer` does, for a caller that acknowledges nothing and has room."""
         return self.offer(sender_id, data, now)[1]
 
     def wake(self, now: float) -> list[Outcome]:

@@ -183,9 +183,9 @@ class ChannelSession:
         self._last_seen_ms = 0
         self._unflushed: int | None = None
         self._echoes: OrderedDict[int, tuple[str, float, int]] = OrderedDict()
-        """By the hash of a payload: the id of its content, and when it left by both clocks."""
+        """Maps a payload's hash to the id of its content, and to when it left by both clocks."""
         self._outcomes: dict[str, list[Outcome]] = {}
-        """By the id of an offered message: what is announced with its `DeliverMessage`."""
+        """Maps the id of an offered message to what is announced with its `DeliverMessage`."""
         self._actions: list[SessionAction] = []
         self.stats = SessionStats()
 

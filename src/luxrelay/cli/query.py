@@ -40,7 +40,7 @@ class _Listed(NamedTuple):
     header: MsgHeader
     message: WireMessage
     place: int | None = None
-    """In its pack."""
+    """The record's index in its pack."""
 
 
 def register(commands: SubParsers) -> None:

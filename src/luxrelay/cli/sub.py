@@ -48,7 +48,7 @@ from luxrelay.client.values import Event
 from luxrelay.errors import UsageError
 
 _BURST_S: Final = 1.0
-"""Under --max-rate, the messages of so many idle seconds may come at once."""
+"""Under --max-rate, the messages of this many idle seconds may come at once."""
 _ORDERED: Final = (
     "; without --group, print the validators' view: only the next sequence of each "
     "lane, with refused and awaited messages"

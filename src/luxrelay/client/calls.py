@@ -204,7 +204,7 @@ class Query:
     namespace_id: NamespaceId
     """The namespace or lane, 20 bytes."""
     after_seq: int = 0
-    """Only sequences above this one."""
+    """Selects only the sequences above this one."""
     to_seq: int = 0
     """Last sequence, inclusive; 0 for the latest."""
     from_ms: int = 0

@@ -185,7 +185,7 @@ class AsyncSubscriber(ClientPart):
         self._explicit = ack == "explicit" and group is not None
         """Each job is settled by itself."""
         self._last: tuple[Callable[[], object], TopicMessage] | None = None
-        """With explicit acknowledgements, the last job and the task that received it."""
+        """With explicit acknowledgements, this has the last job and the task that received it."""
         reader = self._reader
         self._delivery = reader.delivery if isinstance(reader, ClientSubscription) else None
         self._turn: tuple[object, float] = None, 0.0

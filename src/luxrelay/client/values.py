@@ -165,8 +165,8 @@ class Message:
     contested: bool = False
     """Its sender signed the sequence twice. It is late, and moves no position."""
     excerpt: bytes = b""
-    """In place of the blob: the remaining records of a pack of which some were erased. The sender
-    has signed them; that the others were erased is the relay's word."""
+    """Stands in for the blob, and has the remaining records of a pack of which some were erased.
+    The sender has signed them; that the others were erased is the relay's word."""
 
     @property
     def payload(self) -> bytes | None:
@@ -213,7 +213,7 @@ class Page:
     """One page of messages, and what is known of the rest."""
 
     messages: Sequence[Message]
-    """In the requested order; candidates for one slot are adjacent."""
+    """The messages in the requested order; candidates for one slot are adjacent."""
     complete: bool
     """No message of the requested range is missing from this page."""
     has_more: bool
@@ -227,11 +227,12 @@ class Page:
     unanswered: bool = False
     """An archive may have more of the range, but did not answer."""
     impaired: str = ""
-    """For a page of history: why the relay may lack messages that its peers have."""
+    """Says why the relay may lack messages of a page of history that its peers have."""
     contested: bool = False
-    """For a page of history: a sequence in its range was signed twice."""
+    """Whether a sequence in the range of a page of history was signed twice."""
     dropped: Sequence[Gap] = ()
-    """For a page of history: where the relay has not kept all messages of such sequences."""
+    """The ranges of a page of history in which the relay has not kept all messages of such
+    sequences."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -197,7 +197,8 @@ class _Running:
         self._attempts: dict[int, tuple[Job, float, _Abandon]] = {}
         """Each with the time at which it began."""
         self._ending = threading.Lock()
-        """So that no handler is abandoned after its thread has gone on to the next job."""
+        """This lock ensures that no handler is abandoned after its thread has gone on to the next
+        job."""
         self._reported_at = 0.0
 
     def begin(self, job: Job, abandon: _Abandon) -> float:

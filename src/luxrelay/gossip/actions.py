@@ -42,8 +42,8 @@ class Validate:
     data: bytes
     """Its bytes as they arrived."""
     batch: HeaderBatch | None = None
-    """For a batch, those of its entries that need a verdict; `GossipRouter.validated_each` takes
-    the verdicts. Only a router with a ``signer`` takes batches."""
+    """The entries of a batch that need a verdict; `GossipRouter.validated_each` takes the verdicts.
+    Only a router with a ``signer`` takes batches."""
 
     @property
     def count(self) -> int:
@@ -70,7 +70,7 @@ class Disconnect:
     peer: PeerId
     """The peer to disconnect."""
     reason: str
-    """For the log: what was wrong."""
+    """Says for the log what was wrong."""
     refuse_s: float = 0.0
     """Seconds for which the peer must be refused; 0 if it may reconnect at once."""
 

@@ -49,7 +49,7 @@ class BatchFlow(Flow):
             super().on_messages(state, messages, now)
 
     def publish(self, topic: str, data: bytes, now: float) -> int:
-        """As `Flow.publish`; a batch counts the peers that were sent all of its new messages."""
+        """Publish as `Flow` does; a batch counts the peers that got all its new messages."""
         if not is_batch(data):
             return super().publish(topic, data, now)
         try:
@@ -75,7 +75,7 @@ class BatchFlow(Flow):
         return count
 
     def on_verdict(self, token: int, kind: VerdictKind, now: float) -> list[PeerState]:
-        """As `Flow.on_verdict`; for a batch it is the verdict on each of its messages."""
+        """Apply a verdict as `Flow` does; for a batch it holds for each message."""
         pending = self._memory.pending.by_token(token)
         if isinstance(pending, PendingBatch):
             return self.on_verdicts(token, [kind] * len(pending.messages), now)

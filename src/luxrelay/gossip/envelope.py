@@ -79,7 +79,7 @@ class RelayMessage:
     topic: str
     """The topic as its publisher spelled it, 1 to 256 bytes of ASCII; signed."""
     payload: bytes
-    """At most 64 KiB."""
+    """The payload has at most 64 KiB."""
     signature: bytes = b""
     """Ed25519 signature of the publishing peer; empty where the payload has one (G8), or the parent
     of a lane's header on ``headers/global`` (G34)."""

@@ -175,7 +175,7 @@ class Flow:
         return self._fail(pending, pending.digest, kind, now)
 
     def on_verdicts(self, token: int, kinds: Sequence[VerdictKind], now: float) -> list[PeerState]:
-        """As `on_verdict`, given a verdict for each message of the validation."""
+        """Do as `on_verdict` does, given a verdict for each message of the validation."""
         return self.on_verdict(token, kinds[0], now)
 
     def _fail(

@@ -48,7 +48,8 @@ class GossipParams:
     prune_backoff_s: float = 60.0
     """Seconds a pruned peer has to wait before it may graft again (G14)."""
     unsubscribe_backoff_s: float = 10.0
-    """The same after we left the topic; shorter, because we may soon rejoin."""
+    """Seconds before a peer may graft again after we left the topic; they are fewer, because we may
+    soon rejoin."""
     backoff_max_s: float = 3600.0
     """Longest back-off that a peer may impose on us, seconds."""
     backoffs_max: int = 32_768
@@ -69,7 +70,7 @@ class GossipParams:
     """Seconds for which an accepted message is remembered after its last copy; the store remembers
     it for longer."""
     hint_ttl_s: float = 30.0
-    """The same for blob hints, which are renewed (G3)."""
+    """Seconds for which a blob hint is remembered; hints are renewed (G3)."""
     hint_renewals_max: int = 64
     """Hints for one blob that are forwarded within ``hint_ttl_s``, each with new information."""
     topic_bytes_per_s: float = 8.0 * 1024 * 1024
@@ -81,7 +82,8 @@ class GossipParams:
     """Seconds the digest of a rejected message is kept, so that the same bytes cost no second
     validation."""
     ignored_ttl_s: float = 2.0
-    """The same for an ignored one; short, because the reason may be temporary."""
+    """Seconds for which the digest of an ignored message is kept; few, because the reason may be
+    temporary."""
     published_max: int = 8_192
     """Most published messages that are remembered for `Echo`; then the oldest is forgotten."""
     failures_max: int = 16_384

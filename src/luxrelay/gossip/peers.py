@@ -320,10 +320,10 @@ class PeerState:
         self.record = b""
         """Its signed peer record; empty when it gave none."""
         self.room: int | None = None
-        """For a slow peer, the bytes of messages that it may be sent now; None if it is not
-        slow."""
+        """The bytes of messages that a slow peer may be sent now; None if it is not slow."""
         self.pulls_until = 0.0
-        """Until when it fetches messages by catch-up, by its own report; 0 if it does not."""
+        """The time until which the peer fetches messages by catch-up, by its own report; 0 if it
+        does not."""
         self.heard_at = self.delivered_at = 0.0
         """When it last sent any frame, and when it last sent a message."""
         self.took_s = 0.0

@@ -22,7 +22,8 @@ from luxrelay.gossip.seen import CachedMessage
 from luxrelay.gossip.topics import TopicKind, parse_topic, topic_for_namespace
 
 _ENVELOPE_BYTES: Final = 140
-"""About what a single envelope and its frame add to a header, a blob and twice the topic."""
+"""The approximate bytes that a single envelope and its frame add to a header, a blob and twice the
+topic."""
 
 
 class EnvelopeSigner:

@@ -545,7 +545,7 @@ class GossipRouter:
             self._admission.judge(state, now)
 
     def validated_each(self, token: int, kinds: Sequence[VerdictKind], now: float) -> None:
-        """As `validated`, given a verdict for each of the `Validate.count` messages, in order."""
+        """Do as `validated` does, given verdicts for all `Validate.count` messages, in order."""
         self._start(now)
         for state in self._flow.on_verdicts(token, kinds, now):
             self._admission.judge(state, now)

@@ -78,7 +78,8 @@ class Rpc:
     prune: list[tuple[str, int]] = field(default_factory=list)
     """Topics and back-off in seconds; 0 when none was given."""
     pulls_s: int = 0
-    """In a PRUNE: for how many seconds the peer fetches messages by catch-up instead (G41)."""
+    """In a PRUNE, this says for how many seconds the peer fetches messages by catch-up instead
+    (G41)."""
     suggested: list[tuple[str, bytes, bytes]] = field(default_factory=list)
     """Topic, peer id and signed peer record of each peer suggested in a PRUNE, the latter two of
     any length; at most ``px_peers_max`` a PRUNE."""

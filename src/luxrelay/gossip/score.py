@@ -57,7 +57,7 @@ class TopicCounters:
     def __init__(self, params: TopicScoreParams) -> None:
         self.params = params
         self.grafted_at: float | None = None
-        """Since when it has been in our mesh."""
+        """The time since which the peer has been in our mesh."""
         self.first = 0.0
         self.mesh = 0.0
         self.failures = 0.0

@@ -94,15 +94,15 @@ class ScoreParams:
     """How peers are scored and what follows from a score (LP-6420 §5)."""
 
     headers_global: TopicScoreParams = field(default_factory=TopicScoreParams)
-    """For ``headers/global``; `watching_headers` turns mesh deliveries on there."""
+    """Scores ``headers/global``; `watching_headers` turns mesh deliveries on there."""
     namespace: TopicScoreParams = field(default_factory=lambda: TopicScoreParams(weight=0.5))
-    """For each namespace topic."""
+    """Scores each namespace topic."""
     blocks: TopicScoreParams = field(default_factory=TopicScoreParams)
-    """For ``blocks/proposed`` and ``blocks/finalized``."""
+    """Scores ``blocks/proposed`` and ``blocks/finalized``."""
     blobs: TopicScoreParams = field(default_factory=lambda: TopicScoreParams(weight=0.3))
-    """For ``blobs/available``."""
+    """Scores ``blobs/available``."""
     unreadable: TopicScoreParams = field(default_factory=TopicScoreParams)
-    """For frames and messages so broken that they name no topic."""
+    """Scores frames and messages so broken that they name no topic."""
     topic_credit_cap: float = 200.0
     """Most credit of all topics together; penalties are subtracted after the cap."""
 
@@ -130,15 +130,15 @@ class ScoreParams:
     """Offences for a heartbeat in which a cap on IHAVE, IWANT or IDONTWANT was exceeded."""
 
     gossip_threshold: float = 0.0
-    """Below it no IHAVE or IWANT is exchanged and the peer leaves our meshes (G16)."""
+    """Below this score, no IHAVE or IWANT is exchanged and the peer leaves our meshes (G16)."""
     publish_threshold: float = 0.0
-    """Below it our own messages do not go to the peer."""
+    """Below this score, our own messages do not go to the peer."""
     graylist_threshold: float = -1000.0
     """Below this score, the peer's control messages are ignored."""
     accept_threshold: float = -2500.0
     """Below this score, everything that the peer sends is ignored."""
     reject_threshold: float = -5000.0
-    """Below it the peer is disconnected and refused for ``refuse_s``."""
+    """Below this score, the peer is disconnected and refused for ``refuse_s``."""
     opportunistic_graft_threshold: float = 1.0
     """Median score of a mesh below which better peers are grafted into it."""
     px_threshold: float = 1.0

@@ -249,7 +249,7 @@ class GossipStats:
         "Peers that report fetching messages by catch-up instead of gossip.",
     )
     forward_ms: Histogram = field(default_factory=lambda: Histogram.of(FORWARD_BOUNDS_MS))
-    """From receiving a message to forwarding it, milliseconds of our own clock (G31)."""
+    """The times from receiving a message to forwarding it, milliseconds of our own clock (G31)."""
     durations_s: Histogram = field(default_factory=lambda: Histogram.of(DURATION_BOUNDS_S))
     """How long the connections lasted that have ended, seconds (LP-6420 §9.2)."""
     topics: dict[str, TopicStats] = field(default_factory=dict)

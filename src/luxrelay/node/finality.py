@@ -93,12 +93,12 @@ class FinalityFile:
         self._digests: OrderedDict[bytes, tuple[bytes, int, int]] = OrderedDict()
         """Signer, number and time of the latest applied statements."""
         self._forgotten: dict[bytes, tuple[int, int]] = {}
-        """For each signer, number and time of the last statement that has left `_digests`."""
+        """Maps each signer to number and time of the last statement that has left `_digests`."""
         self._unreadable = ""
         self._refusal: tuple[float, str] | None = None
         self._missed: tuple[float, str] | None = None
         self._cut = 0.0, 0
-        """Since when the file ends within a line, and that line's number or 0."""
+        """Says since when the file ends within a line, and that line's number or 0."""
         self._taken_back: set[NamespaceId] = set()
         """Lanes in which a statement has taken a finalized message back."""
         self._unmatched: OrderedDict[FinalityRow, tuple[str, str]] = OrderedDict()

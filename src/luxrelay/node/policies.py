@@ -161,7 +161,7 @@ class CurrentPolicies(PoliciesInForce):
         self._hosted = HostedNamespaces()
 
     def attach(self, hosted: HostedNamespaces) -> None:
-        """Also cover saved versions, and the topics that the file does not list one by one.
+        """Cover saved versions, and the topics that the file does not list one by one.
 
         Raises:
             NodeError: the saved versions cannot be read.

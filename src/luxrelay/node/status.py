@@ -34,7 +34,7 @@ _OF_THE_DISK: Final = frozenset({"data-folder", "disk-stalled", "disk-full", "di
 
 
 class Readiness:
-    """Since when the node is ready, and whether it is stopping."""
+    """Says since when the node is ready, and whether it is stopping."""
 
     def __init__(self) -> None:
         self._ready_at: float | None = None

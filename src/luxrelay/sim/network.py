@@ -47,9 +47,9 @@ class Violation:
     at_s: float
     """When, virtual seconds."""
     node: int
-    """At which node; -1 for the network."""
+    """The node at which it happened; -1 for the network."""
     what: str
-    """In one sentence."""
+    """Describes the violation in one sentence."""
 
 
 PING_TIMEOUT_S: Final = 45.0
@@ -89,7 +89,7 @@ class Network:
         self.conducts: dict[SimNode, Conduct] = {}
         """The behaviour of each hostile node."""
         self.recorders: dict[int, Callable[[str], None]] = {}
-        """By node index, the callback that records its router's inputs."""
+        """Maps each node index to the callback that records its router's inputs."""
         self.ended: list[Life] = []
         """Lives that are over."""
         self.numbers: dict[MessageId, int] = {}

@@ -245,7 +245,8 @@ class _Blob:
     requests: list[int] = field(default_factory=list)
     tries: dict[str, int] = field(default_factory=dict)
     later: dict[str, float] = field(default_factory=dict)
-    """For each link whose peer postponed the request: until when, in monotonic seconds."""
+    """Maps each link whose peer postponed the request to the end of that wait, in monotonic
+    seconds."""
     waited: bool = False
     """A peer has postponed it briefly, to give another copy a head start."""
     moved: bool = False

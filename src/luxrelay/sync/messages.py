@@ -69,7 +69,7 @@ class WireMessage:
     blob_deleted: bool = False
     """Whether the relay had the payload and has deleted it; False if that is not known."""
     excerpt: bytes = b""
-    """In place of the blob: the remaining records of a pack of which some were erased."""
+    """Stands in for the blob, and has the remaining records of a pack of which some were erased."""
 
     @property
     def namespace_id(self) -> NamespaceId:
@@ -180,7 +180,7 @@ class FoundPage:
     """A page of a search by time or by sender, unverified."""
 
     messages: list[WireMessage]
-    """In the order of the index."""
+    """The messages, in the order of the index."""
     next_cursor: bytes
     """Where the next page begins; empty when nothing follows."""
     partial: bool = False

@@ -39,7 +39,8 @@ class CatchUpConfig:
     join_max: int = 64
     """Holes with at most this many stored messages between them are requested in one page."""
     join_bytes: int = 64 * MAX_BLOB_BYTES
-    """The same limit in bytes, estimated from the peer's head; those messages are fetched again."""
+    """The limit of `join_max` in bytes, estimated from the peer's head; those messages are fetched
+    again."""
     scan_max: int = 64
     """After this many lanes in a row without an available peer, wait for a running request."""
     failures_max: int = 3

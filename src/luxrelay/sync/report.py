@@ -35,7 +35,7 @@ class AcceptResult:
     contiguous_seq: int
     """The store's contiguous head of the namespace afterwards (P25)."""
     reached: Mapping[NamespaceId, int] = field(default_factory=dict)
-    """The same for each namespace, if the messages belong to several."""
+    """Maps each namespace to its contiguous head afterwards, if the messages belong to several."""
 
     def count(self, outcome: Outcome) -> int:
         """Return how many messages had this outcome."""

@@ -61,8 +61,8 @@ class ArchivedMessage:
     header: bytes
     """The bytes that arrived."""
     blob: bytes | None
-    """As it was signed, with any envelope and KZG proofs, so for a record its whole pack. None when
-    no relay had it, or when a record of the pack was erased."""
+    """The blob as it was signed, with any envelope and KZG proofs, so for a record its whole pack.
+    None when no relay had it, or when a record of the pack was erased."""
     received_at: int
     """When the first relay received it, ms."""
     expires_at: int
@@ -78,7 +78,7 @@ class ArchivedMessage:
     sidecar: bytes | None = None
     """The TFHE sidecar; None without one or when no relay had it."""
     excerpt: bytes | None = None
-    """In place of the blob: proves the records that erasure has left of a pack."""
+    """Stands in for the blob, and proves the records that an erasure has left of a pack."""
     index: int = 0
     """Its place in its pack; 0 for a plain message."""
     _row: Row | None = field(default=None, repr=False)

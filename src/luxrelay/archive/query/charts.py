@@ -32,7 +32,7 @@ _UNITS_PER_INCH: Final = 72.0
 """Matplotlib's SVG has 72 units an inch; here a unit is a CSS pixel."""
 _AXES_SHARE: Final = 0.85
 _GLYPH: Final = 7.0
-"""About a letter's width at 12 pixels."""
+"""The approximate width of a letter at 12 pixels."""
 _UNITS: Final[tuple[tuple[str, int], ...]] = (
     ("days", 86_400),
     ("hours", 3_600),

@@ -55,13 +55,13 @@ class ReportTable:
     """A table of text."""
 
     title: str
-    """Above the table."""
+    """The heading above the table."""
     head: tuple[str, ...]
     """Column titles."""
     rows: tuple[tuple[str, ...], ...]
     """Cells; those that begin with a digit are set to the right."""
     note: str = ""
-    """Below the table."""
+    """The text below the table."""
     labels: Mapping[str, str] = field(default_factory=dict, hash=False)
     """Names that are shown above ids of the first column."""
 

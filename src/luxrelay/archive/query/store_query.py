@@ -48,7 +48,7 @@ _IDS: Final = {"namespace": 20, "sender": 20, "blob": 32}
 _NUMBERS: Final = {"fromSeq": 1, "toSeq": MAX_I64, "fromMs": 0, "toMs": MAX_TIMESTAMP_MS}
 _KNOWN: Final = (*_IDS, *_NUMBERS, "limit", "cursor", "proof", "descending")
 _CURSOR_KEY: Final = b"luxrelay archive"
-"""Not a secret: a cursor is valid in every copy of an archive, and grants no access."""
+"""This key is no secret: a cursor is valid in every copy of an archive, and grants no access."""
 
 
 class StoreQueryService:

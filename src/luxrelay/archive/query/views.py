@@ -9,7 +9,7 @@ from luxrelay.bus.records.pack import INDEX_BYTES
 _KEY_COLUMNS: Final = """CASE WHEN NOT {is_retry} THEN {envelope}.key END AS key,
     coalesce({envelope}.deleted AND NOT {is_retry}, false) AS deleted,
     CASE WHEN {envelope}.key IS NOT NULL AND NOT {is_retry} THEN {order} END AS key_order"""
-"""As the Spark source has them."""
+"""Selects the columns of the record key as the Spark source has them."""
 _FLAGS_AT: Final = len(MARKER) + 1
 _ODD: Final = "'[13579bdfBDF]$'"
 """The lowest flag of an envelope, in hex, marks a retry."""

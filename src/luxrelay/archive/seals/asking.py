@@ -32,7 +32,7 @@ _ROUND_BYTES: Final = 64 * 1024 * 1024
 _SEAL_BYTES_MAX: Final = 512 * 1024 * 1024
 """100,000 senders that publish in each hour of a day make about 450 MB."""
 _FAILURES_MAX: Final = 16
-"""In a row; the signer is then taken to be down."""
+"""A signer that fails this many times in a row is taken to be down."""
 _BYTES_PER_MESSAGE: Final = 400
 """Twice a run of one message."""
 _REASON_CHARS: Final = 200

@@ -51,7 +51,8 @@ class SealFindings:
     verdict: ExportVerdict = field(default_factory=ExportVerdict)
     """Has the first faults."""
     digests: dict[str, bytes] = field(default_factory=dict)
-    """Over all faults that each signer's seals show, for an acceptance that covers no later one."""
+    """Maps each signer to a digest of the faults that its seals show, so that an acceptance covers
+    no later fault."""
 
     def add(self, fault: ExportFault, first: int, last: int) -> None:
         """Record wrong sequences."""

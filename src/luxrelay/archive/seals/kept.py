@@ -17,7 +17,7 @@ from luxrelay.bus.seq_ranges import SeqRanges
 KEPT_MAX: Final = 8
 """Seals of one signer, topic and day. Beyond that, each new one replaces the one before it."""
 _SILENT: Final = "(silent)"
-"""In the cause of the only kind of loss that its signer may withdraw."""
+"""The cause of a loss contains this text if it is the only kind that a signer may withdraw."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +48,7 @@ class SealContent:
 
     @property
     def closed_ms(self) -> int:
-        """From when on the signer still expected messages; the period's end if it expected none."""
+        """The time from which the signer still expected messages, or else the period's end."""
         opens = (each.since_ms for each in self.doubts if each.kind == "open")
         return min(opens, default=self.period.until_ms)
 

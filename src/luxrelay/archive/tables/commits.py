@@ -146,7 +146,7 @@ def _recording(
     now_ms: int | None = None,
     since: Mapping[str, int] | None = None,
 ) -> Iterator[Run]:
-    """As `running`, given the lock and an `own_session`; ``since`` has the earlier versions."""
+    """Do as `running`, given the lock and an `own_session`; ``since`` has the earlier versions."""
     began, now = time.monotonic(), time.time_ns() // 1_000_000 if now_ms is None else now_ms
     with spark_errors(kind), step(f"running {kind}"), bounded(spark):
         before = prepare_tables(folder) | dict(since or {})

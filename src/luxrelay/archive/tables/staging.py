@@ -72,9 +72,9 @@ class Note:
     """The staged files, by table."""
     planned: list[Span] = field(default_factory=list)
     valid: list[Span] = field(default_factory=list)
-    """From the lowest to the highest valid message of each namespace."""
+    """The span from the lowest to the highest valid message of each namespace."""
     rejected: list[Span] = field(default_factory=list)
-    """From the lowest to the highest rejected row of each namespace."""
+    """The span from the lowest to the highest rejected row of each namespace."""
     whole: list[Span] = field(default_factory=list)
     """Handed to ``messages`` with their payloads."""
     bare: list[Span] = field(default_factory=list)

@@ -50,7 +50,7 @@ class Accepted:
         self._spans: defaultdict[bytes, list[Span]] = defaultdict(list)
         self._losses: set[tuple[object, ...]] = set()
         self.differences: set[str] = set()
-        """From seals, as `SealAudit.unaccepted` names them."""
+        """The accepted differences from seals, as `SealAudit.unaccepted` names them."""
         for row in all_rows(folder, RUNS, pc.field("kind") == KIND):
             details = json.loads(row["details"])
             self.until_ms = max(self.until_ms, details["until_ms"])

@@ -150,7 +150,7 @@ class Archived:
     reaches: Mapping[bytes, NamespaceReach]
     """How far each namespace reaches."""
     retired: Mapping[bytes, int]
-    """Up to which sequence each namespace was deleted on purpose."""
+    """Maps each namespace to the sequence up to which it was deleted on purpose."""
     rules: ArchiveRules
     """The rules by which the relay's messages are checked."""
     now_ms: int

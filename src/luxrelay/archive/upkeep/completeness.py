@@ -170,12 +170,12 @@ class AuditReport:
     """In an archive of patterns, topics at the relays that match none because no relay knows
     their name; None in any other, or when no relay was asked."""
     missed: tuple[tuple[int, int], ...] = ()
-    """From when to when, in Unix milliseconds, the archive was away for so long that relays no
+    """The periods, in Unix milliseconds, in which the archive was away for so long that relays no
     longer list all lanes of that time. It may lack messages for which no gap is known."""
     accepted_gaps: tuple[ArchiveGap, ...] = ()
     """Gaps that the operator has accepted as lost; they are not among `gaps`."""
     accepted_missed: tuple[tuple[int, int], ...] = ()
-    """The same for `missed`."""
+    """Missed periods that the operator has accepted; they are not among `missed`."""
     days: tuple[DayAudit, ...] = ()
     """The state of each day, in order. Losses and differences from seals affect `complete`."""
     denied: tuple[tuple[str, str], ...] = ()

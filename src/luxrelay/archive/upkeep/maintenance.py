@@ -129,7 +129,7 @@ class CompactReport:
     files_before: int
     """Files of all tables before."""
     files_after: int
-    """And after."""
+    """The number of files of all tables after the compaction."""
     compacted: int
     """Days, or tables without days, that were rewritten."""
     seconds: float

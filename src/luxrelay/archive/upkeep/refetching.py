@@ -69,7 +69,7 @@ class Retried:
 
     messages: int = 0
     exhausted: dict[str, set[GapRow]] = field(default_factory=dict)
-    """For each relay that was asked, the open gaps that it cannot fill."""
+    """Maps each relay that was asked to the open gaps that it cannot fill."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -60,7 +60,7 @@ DELAY_S: Final = 2.0
 DELAYED_MAX: Final = 128
 """The most delayed connections."""
 DELAYED_PER_ADDRESS_MAX: Final = 32
-"""The same for one address."""
+"""The most connections of one address that are delayed at a time."""
 RETRY_S: Final = 0.1
 """The shortest pause of a delayed connection: all those of an address wake when its debt is paid,
 and only one is served."""
@@ -185,10 +185,11 @@ class PageServer:
         self._slots: list[_Client] = []
         """The oldest first."""
         self._workers = trio.CapacityLimiter(math.inf)
-        """Without a limit, or threads that were left behind could block the other pages."""
+        """The workers have no limit, or threads that were left behind could block the other
+        pages."""
         self._delayed = DelayedConnections(DELAYED_MAX, DELAYED_PER_ADDRESS_MAX)
         self._refusals: Counter[str] = Counter()
-        """By address, in the second that ends at `_refusals_until`."""
+        """Counts the refusals of each address in the second that ends at `_refusals_until`."""
         self._refusals_until = -math.inf
         self._asked = self._cut = self._waited = self._refused = 0
         sockets = listen_sorted(*address, BACKLOG)

@@ -40,7 +40,7 @@ from luxrelay.errors import SyncArgumentError
 SHARE: Final = 4
 """One network may use 1 / SHARE of the slots."""
 PRIVATE_SHARE: Final = 2
-"""The same for a private network."""
+"""One private network may use 1 / PRIVATE_SHARE of the slots."""
 
 
 class Rank(IntEnum):

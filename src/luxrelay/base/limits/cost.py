@@ -81,7 +81,7 @@ class Price(IntEnum):
     HANDSHAKE = 3_000
     """A TLS handshake, in addition to the connection; it takes several turns on cold caches."""
     GRPC_HANDSHAKE = 1_500
-    """The same inside gRPC, without the loop."""
+    """A TLS handshake inside gRPC, which takes no turns of the event loop."""
     STREAMED = 100
     """A frame of a gRPC response stream, however small."""
     TURN = 200

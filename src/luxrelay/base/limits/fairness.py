@@ -66,8 +66,8 @@ class FairnessConfig:
     held_bytes_max: int = 64 * 1024 * 1024
     """Bytes that all calls have read and not yet sent; at this limit no turn is granted."""
     sending_bytes_max: int = 2 * 1024 * 1024
-    """The same limit for bytes read within the last `sending_s`; it makes reading wait for
-    sending."""
+    """No turn is granted once this many unsent bytes were read within the last `sending_s`, so
+    reading waits for sending."""
     sending_s: float = 0.1
     """Bytes unsent for this many seconds are waiting for a slow client, not for this server."""
     peer_streams_max: int = setting(4, key="sync.peer_streams_max", unit="calls", low=1, high=100)

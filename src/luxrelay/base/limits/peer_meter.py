@@ -122,7 +122,7 @@ class PeerMeter(SharedMeter):
             return [replace(each) for each in self._peers.values()]
 
     def take(self, payer: Payer, cost_us: float) -> float:
-        """Like `SharedMeter.take`, and count the peer's delays."""
+        """Do as `SharedMeter.take` does, and count the peer's delays."""
         if member := self._member_of(payer.share):
             return self._charge_member(member, cost_us, in_debt=False)
         wait_s = super().take(payer, cost_us)

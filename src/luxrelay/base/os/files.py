@@ -46,7 +46,8 @@ _LOCK_PAUSE_S: Final = 0.05
 _HOLDERS: Final = Path("/proc/locks")
 _HOLDERS_MAX: Final = 1024 * 1024
 _URI: Final = re.compile(r"\s*([A-Za-z][A-Za-z0-9+.-]*):(?:/|$)")
-"""With one slash or none, because `Path` makes ``s3a:/bucket`` of ``s3a://bucket``."""
+"""Matches a URI's scheme with one slash or none, because `Path` makes ``s3a:/bucket`` of
+``s3a://bucket``."""
 
 
 def uri_fault(path: Path | str) -> str:

@@ -84,7 +84,7 @@ QUANTITIES: Final = {
     "bytes/s": _RATE,
     "bytes per second": _RATE,
 }
-"""By the unit of a key."""
+"""Maps the unit of a configuration key to the quantity that parses its values."""
 
 
 def duration_text(duration_ms: int) -> str:

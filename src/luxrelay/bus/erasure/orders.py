@@ -402,7 +402,7 @@ class Erasures:
         return until_ms
 
     def unknown_until_ms(self, lane: bytes, parent: bytes) -> int:
-        """Like `lane_until_ms`, for a namespace whose senders may be anybody."""
+        """Do as `lane_until_ms` does, for a namespace whose senders may be anybody."""
         return max(self._topics.get(parent, -1), self._lanes.get(lane, -1), self._senders_until_ms)
 
     def names_slot(self, message_id: bytes) -> bool:

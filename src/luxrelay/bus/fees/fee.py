@@ -93,7 +93,7 @@ class Prepaid:
     issuer: bytes
     """The issuer's key field."""
     issuer_signature: bytes = b""
-    """Over `quota_hash`; empty until issued."""
+    """The issuer's signature of `quota_hash`; empty until the quota is issued."""
     version: int = VERSION_MILLISECONDS
     """1 for seconds, 2 for milliseconds."""
 

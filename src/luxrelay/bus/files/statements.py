@@ -34,7 +34,7 @@ class StatementFile:
     def __init__(self, path: Path, last_numbers: Mapping[bytes, int] | None = None) -> None:
         self._path, self._file = path, GrowingFile(path, _LINE_BYTES_MAX)
         self.last_numbers = dict(last_numbers or {})
-        """For each signer, the number of the statement that was applied last."""
+        """Maps each signer to the number of the statement that was applied last."""
         self._signers_in_file: set[bytes] = set()
         self._cut_line = 0
 

@@ -46,7 +46,7 @@ class Missed:
     source: str = ""
     """The member whose messages may be lost, if the relay has named one."""
     _loss_id: str = field(default="", compare=False, repr=False)
-    """As in `EarlierLoss`."""
+    """Identifies the loss, as in `EarlierLoss`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,7 +94,7 @@ class Progress:
     """All that the relay had stored by ``complete_ms`` was sent; applications do not see it."""
 
     complete_ms: int
-    """By the relay's clock, Unix milliseconds."""
+    """All that the relay had stored by this time was sent; Unix milliseconds by its clock."""
     horizon_ms: int
     """A lane whose newest message is dated up to here may be forgotten; 0 if none may."""
 
@@ -136,7 +136,7 @@ class Refused:
     topic: str | None = None
     """Set by a client with ``owners``."""
     sender: bytes = b""
-    """Likewise the sender's address, 20 bytes."""
+    """The sender's address of 20 bytes, set by a client with ``owners``."""
 
     __repr__ = hex_repr
 

@@ -91,7 +91,7 @@ class MemberReport:
     records: bool = False
     """From now on, this connection takes the records of a pack as jobs of their own."""
     ack_records: Mapping[ContentId, int] = field(default_factory=dict)
-    """Like ``ack``: for each of some packs, a number whose bit ``i`` stands for record ``i``."""
+    """Acknowledges records: it maps a pack to a number whose bit ``i`` stands for record ``i``."""
     release_records: Mapping[ContentId, int] = field(default_factory=dict)
     """Records that are returned without an attempt or a delay, in the form of ``ack_records``."""
     chained: int | None = None
@@ -133,4 +133,4 @@ class Blocked(NamedTuple):
     reason: str
     """``payload`` if the relay lacks it, ``dead_letter`` if none can be stored."""
     detail: str
-    """The same as a sentence, with the cause."""
+    """A sentence that says why the job is blocked."""

@@ -59,7 +59,7 @@ class SendWindow:
         self._sent = self._pinged = self._confirmed = 0
         self._since = 0.0
         self._held_until = -math.inf
-        """Until then, a ping would have been late without any bytes ahead of it."""
+        """Until this time, a ping would have been late without any bytes ahead of it."""
         self._pings: deque[_Ping] = deque()
         self.last_ping = self.last_answered = 0
 

@@ -63,14 +63,15 @@ class SubscribeRequest:
     """The newest timestamp received in each lane of ``positions``, Unix milliseconds. A newer
     message at or below the position was signed again, and is delivered."""
     displaced: bool = False
-    """Also send `Displaced` events."""
+    """Whether the relay also sends `Displaced` events."""
     payload_prefix: bytes = b""
     """Deliver only messages whose payload the relay has and starts with these bytes."""
     handled: frozenset[bytes] | None = None
     """The client drops repeats by content id, and wants every content of a contested slot but
     these."""
     prefers_repeats: ClassVar[bool] = False
-    """Without ``handled``, send both contents of a recent contest that a position has passed."""
+    """Whether to send, without ``handled``, both contents of a recent contest that a position has
+    passed."""
     last: int = 0
     """Start with so many of the newest messages, in each topic that is not in ``positions``."""
     since_ms: int = 0
@@ -78,11 +79,12 @@ class SubscribeRequest:
     resumed: bool = False
     """It continues an earlier subscription, even if ``positions`` lacks its topics."""
     patterns: Sequence[TopicPattern] = ()
-    """In place of ``namespaces``: every topic whose name matches one of these."""
+    """Subscribes to every topic whose name matches one of these, in place of ``namespaces``."""
     progress: bool = False
     """The subscriber forgets lanes by the horizon: it gets `Progress`, and the start of every lane.
     """
     horizon_ms: int = 0
     """``positions`` lacks the lanes that the subscriber has forgotten by this horizon."""
     missed_since_ms: int = 0
-    """Over gRPC, also send the partners' losses that are reported after this time, as `Missed`."""
+    """Over gRPC, the relay also sends the partners' losses that are reported after this time, as
+    `Missed`."""

@@ -84,7 +84,7 @@ class Resolution:
     members: tuple[MemberShare, ...] = ()
     """The other members that the answer covers."""
     unlinked: tuple[str, ...] = field(default=(), compare=False)
-    """Over gRPC, the peer ids of its cluster to which it has no link now."""
+    """The peer ids in its cluster to which the relay has no link now. Only gRPC reports them."""
 
     @property
     def complete(self) -> bool:

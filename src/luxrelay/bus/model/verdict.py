@@ -33,7 +33,7 @@ _PATTERNS_MAX: Final = 256
 """Patterns of a cluster that are searched for one that is wider than another relay's."""
 
 Answers = Mapping[str, Mapping[str, Resolution]]
-"""By topic or pattern, and by the address of the relay."""
+"""Maps a topic or pattern, and then a relay's address, to that relay's answer."""
 _Cluster = dict[str, Resolution]
 
 

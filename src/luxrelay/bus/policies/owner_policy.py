@@ -146,7 +146,7 @@ class OwnerPolicy:
 
     @cached_property
     def retirements(self) -> dict[bytes, list[Retirement]]:
-        """By the key's address."""
+        """The retirements of each signing key, by its address."""
         return by_address(self.closures)
 
     @property

@@ -28,7 +28,7 @@ class PolicyPage(NamedTuple):
 
     documents: Sequence[bytes]
     cursor: bytes
-    """For the next page, and after the last one for what is added later."""
+    """Asks for the next page, and after the last one for what is added later."""
     has_more: bool
 
 

@@ -59,7 +59,7 @@ class SignedPolicy:
     signer: bytes = b""
     """Key field of the signer: the owner, or in a transfer the previous owner."""
     signature: bytes = b""
-    """Over `digest`; empty until signed."""
+    """The signature of `digest`; empty until it is signed."""
 
     def __post_init__(self) -> None:
         """Refuse what has no encoding."""

@@ -101,7 +101,8 @@ class MerkleTree:
         """Start with ``content_ids``, which must be distinct."""
         self._cells: NDArray[np.uint64] = np.zeros((BUCKETS, _WORDS), np.uint64)
         self._last: NDArray[np.uint16] = np.empty(BUCKETS, np.uint16)
-        """For each bucket, the index of its last id in a chunk; used to find ids that collide."""
+        """Has for each bucket the index of its last id in a chunk; used to find ids that
+        collide."""
         self._waiting = bytearray()
         self._nodes: list[bytes] = [b""] * NODES
         self._dirty: NDArray[np.bool_] = np.ones(NODES, np.bool_)

@@ -120,7 +120,8 @@ class StorageReceipt:
     """Their positions in the batch, from 0, ascending."""
     signature: bytes
     path: bytes = b""
-    """From its statement to what is signed; empty if the statement itself is."""
+    """The hashes that lead from the statement to what is signed; empty if the statement itself
+    is."""
 
     @classmethod
     def signed(

@@ -38,7 +38,7 @@ ID_BYTES_MAX: Final = 255
 KEY_BYTES_MAX: Final = 1024
 DELAY_MS_MAX: Final = 10 * 365 * 86_400_000
 ENVELOPE_BYTES_MAX: Final = 16 * 1024
-"""From the marker to the last value; W3C baggage alone may take 8 KiB."""
+"""The largest envelope, from the marker to the last value; W3C baggage alone may take 8 KiB."""
 
 KEY_ATTRIBUTE: Final = "luxrelay.key"
 DELETED_ATTRIBUTE: Final = "luxrelay.deleted"

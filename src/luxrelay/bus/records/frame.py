@@ -39,7 +39,7 @@ _RAW, _REPEATED, _COMPRESSED = range(3)
 _LITERALS_FRAME: Final = _MAGIC + b"\x80\x38"
 """The start of a frame with a window of 128 KiB, whose size follows in four bytes."""
 _SEQUENCE_SYMBOLS: Final = (6, 36), (4, 32), (2, 53)
-"""For each table of the sequences, the shift of its mode and the number of its symbols."""
+"""Lists for each table of the sequences the shift of its mode and the number of its symbols."""
 _SUM_BYTES: Final = 4096
 """The sum of so many code lengths is below Adler-32's modulus."""
 

@@ -522,7 +522,7 @@ _NOW: Final = (_LIVE_CLOCK, _AHEAD, _FINALIZED, *ORDER_RULES, _DUPLICATE, _CONTE
 RELAYED_RULES: Final = (*VALIDITY_RULES, *_VERIFIABLE, _UNLISTED, *_NOW)
 """Gossip from a configured peer, which has admitted it, before the signature."""
 SUBMITTED_RULES: Final = (*VALIDITY_RULES[:2], *_VERIFIABLE, _POLICY, _VALID, _UNLISTED, *_NOW)
-"""For a client, or an unlisted peer's gossip: the header must name a policy in force."""
+"""Rules for a client, or an unlisted peer's gossip: the header must name a policy in force."""
 LIVE_RULES: Final = (*SUBMITTED_RULES, *ADMISSION_RULES)
 """All rules for such a message, before the signature."""
 SYNC_RULES: Final = (
@@ -540,7 +540,8 @@ A decreasing timestamp is accepted and flagged to readers; otherwise stores that
 messages in different orders would never agree.
 """
 PEER_SYNC_RULES: Final = tuple(_FAR_FUTURE if rule is _FUTURE else rule for rule in SYNC_RULES)
-"""The same for a configured peer, whose clock may have been wrong when it acknowledged a message.
+"""Rules for the history of a configured peer, whose clock may have been wrong when it acknowledged
+a message.
 
 Refusing that message would leave it on one relay, and a hole in its lane on all others.
 """
@@ -550,7 +551,7 @@ VIEW_RULES: Final = (
     _NOT_NEXT,
     _stricter(_PENDING_REGRESSION),
 )
-"""For an ordered view of stored messages: validity and order (LP-6411 §2.2, §2.3, §3.2)."""
+"""Rules for an ordered view of stored messages: validity and order (LP-6411 §2.2, §2.3, §3.2)."""
 VALIDATOR_RULES: Final = (
     *map(_stricter, VALIDITY_RULES),
     *_VERIFIABLE,
@@ -561,7 +562,7 @@ VALIDATOR_RULES: Final = (
     _RATE,
     *ADMISSION_RULES,
 )
-"""For a validator that takes live messages in order, before the signature (LP-6411 §3.2)."""
+"""Rules for a validator that takes live messages in order, before the signature (LP-6411 §3.2)."""
 PROVEN_RULES: Final = (_GATE, _GATE_UNKNOWN, _FEE_PROOF)
 """The rest of admission, after the signature; they include `VALID_FEE_RULES`."""
 VALID_FEE_RULES: Final = (_FORGED_FEE,)

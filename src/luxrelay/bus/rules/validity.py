@@ -91,7 +91,7 @@ class PolicyHistory:
     """The network for which fee proofs are signed; empty leaves them unchecked."""
     grace_ms: int = RegistryConfig().grace_ms
     retirements: Mapping[bytes, Sequence[Retirement]] = field(default_factory=dict, hash=False)
-    """By the key's address; each names a version of ``records``."""
+    """Maps a signing key's address to its retirements; each names a version of ``records``."""
     nodes: Nodes = field(default=NO_NODES, compare=False)
 
     def retirements_of(self, header: MsgHeader) -> Sequence[Retirement]:

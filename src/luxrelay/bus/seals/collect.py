@@ -21,7 +21,7 @@ class SealRequest(NamedTuple):
     topic: bytes
     """The topic's id."""
     period: SealPeriod
-    """Within one UTC day."""
+    """The period to seal, which lies within one UTC day."""
     signer: str = ""
     """The peer id of the relay that is to sign; empty for the one that is asked."""
     start: bytes = b""
@@ -47,7 +47,8 @@ class SealAnswer(NamedTuple):
     """What the relay has erased of that day, sent only with its own seal and spread over the
     parts."""
     lacks_erased: bool = False
-    """Unless its records are incomplete; the lanes' heads may then know of more."""
+    """Whether the relay's records of erasures are incomplete; the lanes' heads may then know of
+    more."""
 
 
 def seal_parts(

@@ -14,11 +14,11 @@ from luxrelay.bus.seals.verdict import SHOWN_MAX, ExportVerdict, SealSummary, ad
 from luxrelay.bus.seq_ranges import SeqRanges
 
 SEALS_MAX: Final = 256
-"""On one day; each is compared with each message."""
+"""The most seals of one day, since each is compared with each message."""
 RUNS_MAX: Final = 16 * 1024 * 1024
-"""In all those seals together."""
+"""The most runs in all seals of one day together."""
 DAY_DOUBTS_MAX: Final = 128 * 1024
-"""Likewise; a doubt that several parts of a seal repeat counts once."""
+"""The most doubts in all seals of one day; one that several parts of a seal repeat counts once."""
 _NOT_CLOSED: Final = "open", "unknown"
 
 

@@ -98,7 +98,8 @@ class _DayWriter:
         self._is_bound = False
         self._known = OrderIndex(topic)
         self._needed: dict[Order, None] = {}
-        """Only these are exported, for others may name people who have no part in the day."""
+        """Only these orders are exported, because others may name people who have no part in the
+        day."""
 
     def seals(self) -> Iterator[bytes]:
         tallies, signers = self._tallies, list[list[str]]()

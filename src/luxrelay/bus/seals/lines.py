@@ -22,7 +22,8 @@ FORMAT: Final = "luxrelay-proof/3"
 LINE_BYTES_MAX: Final = 2 * c.MAX_BLOB_BYTES + 1024 * 1024
 """The largest payload in hex, and the rest."""
 _EMPTY_LINES_MAX: Final = 1000
-"""In a row; without a limit an endless stream of them would never be refused."""
+"""The most empty lines in a row; without a limit an endless stream of them would never be
+refused."""
 _FORMAT: Final = re.compile("luxrelay-proof/([1-9][0-9]{0,8})")
 _MEMBERS: Final[dict[str, dict[str, Any]]] = {
     "format": {"format": str, "topic": str, "sinceMs": int, "untilMs": int},
@@ -35,7 +36,7 @@ _MEMBERS: Final[dict[str, dict[str, Any]]] = {
     "order": {"order": str},
     "end": {"end": bool},
 }
-"""For each kind of line, its members with their types."""
+"""Maps each kind of line to its members with their types."""
 _MESSAGE_KINDS: Final = "header", "excerpt", "pack"
 _NO_SIDECAR: Final = TFHESidecarRef(commitment=c.ZERO_HASH, epoch=0)
 _ONE_MESSAGE: Final = "this file is the proof of one message, or no export of a period"

@@ -107,7 +107,7 @@ class SealDoubt(NamedTuple):
     since_ms: int
     until_ms: int
     cause: str
-    """For people; printable ASCII."""
+    """The cause of the doubt for people to read, in printable ASCII."""
 
 
 def chained(digest: bytes, content_id: bytes) -> bytes:

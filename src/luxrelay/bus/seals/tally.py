@@ -53,8 +53,8 @@ class Mismatch(NamedTuple):
     is_contested: bool = False
     """Whether it cannot be compared. If not, and nothing is missing, its digest differs."""
     stand_ins: SeqRanges = ()
-    """If its digest differs: the sequences at which it may have taken a message that its signer
-    never had."""
+    """If a run's digest differs, these are the sequences at which it may have taken a message that
+    its signer never had."""
     has_skipped: bool = False
     """Whether a message of its sequences and times has found its place taken."""
     before_gap: bytes = EMPTY_DIGEST
@@ -79,7 +79,7 @@ class _Progress:
     taken: int = 0
     """A bit for each sequence that had a message, so that gaps take no further memory."""
     certain: int = 0
-    """Likewise for the messages of whose times the seal is certain, in a run of several."""
+    """Has a bit for each taken message of whose time the seal is certain, in a run of several."""
     digest: bytes = EMPTY_DIGEST
     is_contested: bool = False
     has_certain_contestant: bool = False
@@ -153,7 +153,7 @@ class RunTally:
         self._certain: SeqRanges | None = None
         """The times of the seal without a doubt; known from the first message on."""
         self._begun: dict[bytes, list[_Progress]] = {}
-        """By lane, in the order of their first sequences."""
+        """Maps each lane to its begun runs, in the order of their first sequences."""
         self._rivals: dict[bytes, SealedRun] = {}
         """Those of the period by digest, until their message has come."""
         self._all_rivals: set[bytes] = set()

@@ -37,7 +37,7 @@ class SignedTwice:
 
     def __init__(self) -> None:
         self._listed = defaultdict[bytes, list[tuple[int, int, int]]](list)
-        """By lane: the number of a seal, and a first and a last sequence."""
+        """Maps each lane to entries of a seal's number, a first sequence and a last one."""
         self._seals = 0
         self._twice = defaultdict[bytes, list[tuple[int, int]]](list)
 
@@ -70,7 +70,7 @@ class Unaccounted:
 
     def __init__(self) -> None:
         self._found: dict[tuple[FaultKind, bytes], dict[str, list[tuple[int, int]]]] = {}
-        """By kind of fault and lane: the sequences of each cause."""
+        """Maps a kind of fault and a lane to the sequences of each cause."""
 
     def add(self, kinds: Iterable[FaultKind], lane: bytes, seqs: SeqRanges, cause: str) -> None:
         """Record that some kinds of fault prove nothing at some sequences."""

@@ -48,7 +48,7 @@ class ExportVerdict:
     messages: int = 0
     """The number of messages in the exported period."""
     records: int = 0
-    """In those messages: all that a pack still has, and one for any other."""
+    """Counts the records in those messages: all that a pack still has, and one for any other."""
     faults: dict[ExportFault, list[tuple[int, int]]] = field(default_factory=dict)
     """Each with its sequences."""
     unshown: int = 0

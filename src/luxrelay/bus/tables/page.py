@@ -18,7 +18,7 @@ class PageEntry(NamedTuple):
     """A signed message, of which some records count."""
 
     message: bytes
-    """In the binary layout of the gateway's pages; not verified."""
+    """The message in the binary layout of the gateway's pages; it is not verified."""
     records: int
     """Has a bit for each record that counts."""
 
@@ -51,7 +51,7 @@ class TablePage:
     erased: Sequence[ErasedKey] = ()
     repeats: Sequence[DroppedRepeat] = ()
     cursor: str = ""
-    """For the next page at the same relay."""
+    """Asks the same relay for the next page."""
     restart: bool = False
     """The relay has withdrawn its earlier pages, and this one begins the table again."""
     more: bool = False

@@ -40,9 +40,9 @@ class _View[Source]:
     relay: int
     records: dict[str, Version[Source]] = field(default_factory=dict)
     floors: dict[bytes, bytes] = field(default_factory=dict)
-    """By the hash of a key, the order up to which it is erased."""
+    """Maps the hash of a key to the order up to which it is erased."""
     unwanted: dict[str, bytes] = field(default_factory=dict)
-    """By key, the order of the newest record of an unwanted sender."""
+    """Maps each key to the order of the newest record of an unwanted sender."""
 
 
 def _order(version: Version[object]) -> bytes:
@@ -69,7 +69,8 @@ class TableMerge[Source]:
         self._firms: dict[int, str] = {}
         self._silent: set[int] = set()
         self._keys: dict[bytes, str] | None = None
-        """By hash; it is built at the first erasure, since most tables have none."""
+        """Maps hashes to record keys; it is built at the first erasure, since most tables have
+        none."""
         self.values: dict[str, Version[Source]] = {}
         """The newest record of each key, unless that is a deletion."""
         self._deletions: dict[str, Version[Source]] = {}
@@ -79,7 +80,8 @@ class TableMerge[Source]:
         self.overwritten: set[str] = set()
         """The keys whose values are not known, because unwanted senders have replaced them."""
         self.changed: OrderedDict[str, None] | None = None
-        """Once the caller has set it: the keys whose values have changed, which it takes out."""
+        """Once the caller has set it, this collects the keys whose values have changed, which it
+        takes out."""
 
     def add(self, relay: int, records: Mapping[str, Version[Source]]) -> bool:
         """Take records that a relay has shown; return whether they add a key to its view."""

@@ -47,7 +47,8 @@ class ChannelActivity(Activity):
         """The sends that are neither acknowledged nor failed."""
         self._stored: set[ReliableSendId] = set()
         self._failed: dict[bool, tuple[int, str]] = {}
-        """By whether they were stored: failures that `flush` is to raise, and the first reason."""
+        """The count of failures that `flush` is to raise, and the first reason, by whether the
+        messages were stored."""
         self._offered: MessageReceived | None = None
         self._receiving: Receiving | None = None
         """The call that took the offered message."""

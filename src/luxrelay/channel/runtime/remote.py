@@ -171,7 +171,7 @@ class RemoteMessaging:
         return None if found is None else found.payload
 
     async def fetch_envelope(self, content_topic: str, hint: bytes) -> Envelope | None:
-        """As `fetch`, with the payload's rate limit proof."""
+        """Fetch as `fetch` does, with the payload's rate limit proof."""
         if content_topic:
             self._client.name_topic(content_topic)
         try:

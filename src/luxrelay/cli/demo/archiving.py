@@ -25,9 +25,9 @@ class ArchivingAct:
     """The archive's summary and its audit; both are None if no archive was made."""
 
     outcome: ArchiveOutcome | None
-    """For report.json."""
+    """The result of the archiving, which goes into report.json."""
     audit: AuditReport | None
-    """For the page."""
+    """The result of the audit, which the report's page shows."""
     hint: str = ""
     """Why it was not made, and how to get it."""
 

@@ -37,7 +37,8 @@ _FRUITLESS_MAX: Final = 3
 _IDLE_S: Final = 120.0
 """Seconds for which nothing that the relay counts of the rogue may change."""
 _GONE_S: Final = 3.0
-"""The same once the relay has let it go: what it had judged by then may still be counted."""
+"""Seconds without a change once the relay has disconnected the rogue; what it had judged by then
+may still be counted."""
 _POLL_S: Final = (0.01, 0.2)
 """First pause between two questions, and the longest, seconds."""
 
@@ -55,7 +56,7 @@ class Fates:
     identities: int = 0
     """The number of identities that the rogue used."""
     digests: list[tuple[bytes, ...]] = field(default_factory=list)
-    """For each message, the digests under which it would be found if it had been stored."""
+    """Lists for each message the digests under which it would be found if it had been stored."""
 
     def accounted(self) -> int:
         """Return of how many messages it is known what became of them."""

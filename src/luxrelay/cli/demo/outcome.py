@@ -150,7 +150,7 @@ class DemoOutcome:
     namespaces: int
     """Lanes that carry them."""
     relays: tuple[RelayOutcome, ...]
-    """In order of their names."""
+    """The relays' outcomes, in the order of their names."""
     subscriber: SubscriberOutcome
     """The reader's part."""
     corrupt: CorruptOutcome

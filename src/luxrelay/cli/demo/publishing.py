@@ -54,7 +54,7 @@ class ChatSigner:
     clock: HybridClock = field(default_factory=HybridClock)
     """Stamps headers; never goes back."""
     lanes: dict[tuple[str, str], _ChatLane] = field(default_factory=dict)
-    """By channel and sender."""
+    """Maps a channel and a sender to their lane."""
 
     def sign(self, message: DemoMessage, now_ms: int) -> tuple[MsgHeader, PublishItem]:
         """Return the next header of the sender's lane, and what a relay is handed."""
@@ -89,9 +89,7 @@ class Published:
     """One accepted message."""
 
     header: MsgHeader
-    """As it was signed."""
     item: PublishItem
-    """As it was handed over."""
     at_s: float
     """Seconds since the start when its receipt came."""
 

@@ -18,7 +18,7 @@ class DemoSubscriber:
         self._client = Client(connect(tokens, connect_s=START_IDLE_S), lazy=True)
         self._topics = topics
         self._counts: Counter[tuple[bytes, int]] = Counter()
-        """By the digest of the header, and the index in a pack."""
+        """Counts the deliveries of each record, by its header's digest and its index in a pack."""
         self._error: LuxRelayError | None = None
         self._subscribed, self._stop = threading.Event(), threading.Event()
         self._thread = threading.Thread(target=self._read, name="subscriber", daemon=True)

@@ -144,7 +144,7 @@ class Course:
     outage: tuple[str, float, float] | None
     """Name of the stopped relay, from when to when."""
     latencies_ms: list[int]
-    """From signature to commit, for each message and relay that gossip reached."""
+    """The times from signature to commit, for each message and relay that gossip reached."""
     relays: tuple[RelayOutcome, ...]
     """Each relay at the end."""
     subscriber: SubscriberOutcome

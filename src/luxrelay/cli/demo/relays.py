@@ -37,7 +37,7 @@ class RelayProcess:
         """Describe the relay; nothing is started yet."""
         self.name = name
         self.token = ""
-        """For reading at its gateway; made at its first start."""
+        """The token for reading at the relay's gateway, made at its first start."""
         self._folder = folder
         self._topics = topics
         self._process: subprocess.Popen[bytes] | None = None

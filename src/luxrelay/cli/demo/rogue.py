@@ -25,7 +25,8 @@ from luxrelay.gossip.announcements import encode_header_with_blob
 
 NETWORK: Final = "demo"
 OVERSIZE_BYTES: Final = 60 * 1024
-"""Above the 48 KiB that may travel inside an announcement, below an envelope's 64 KiB."""
+"""This size is above the 48 KiB that may travel inside an announcement, below an envelope's 64
+KiB."""
 MALFORMED: Final = "malformed"
 """The router's counter of messages that cannot be decoded, which have no verdict code."""
 CODES: Final = {

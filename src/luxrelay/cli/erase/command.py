@@ -46,7 +46,7 @@ class _Request(NamedTuple):
     """What the arguments ask for."""
 
     statements: Sequence[Statement] = ()
-    """Not yet signed."""
+    """The statements of the orders, which are not yet signed."""
     description: str = ""
     result: dict[str, object] = {}  # noqa: RUF012  never changed
     refusal: UsageError | None = None

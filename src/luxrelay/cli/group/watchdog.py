@@ -20,7 +20,8 @@ from contextlib import contextmanager, suppress
 from typing import Final
 
 _GRACE_S: Final = 1.0
-"""Beyond a time limit; a worker that runs kills the program itself."""
+"""The watchdog waits this long beyond a time limit, since a live worker kills the program
+itself."""
 
 
 class Watchdog:

@@ -43,7 +43,8 @@ _STOPPED: Final = {code for each in (signal.SIGTERM, signal.SIGINT) for code in 
 _SIGNAL_APART_S: Final = 2.0
 """How much later than such a program the worker may get its signal."""
 _EXIT_APART_S: Final = 0.2
-"""The same for any other exit code, which a program's own handler of the signal may give."""
+"""How much later the worker may get its signal than a program that exits with any other code, as
+its own handler of the signal may."""
 
 
 def register(actions: SubParsers) -> None:

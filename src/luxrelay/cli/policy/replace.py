@@ -49,7 +49,7 @@ _RESERVED_PARTS: Final = 32
 """Closure parts that a routine replacement leaves for `policy close` after a theft."""
 _POLL_S: Final = 1.0
 _NODES_AT_ONCE: Final = 8
-"""Within a request's size."""
+"""This many nodes of a list fit into one request."""
 Relays = Mapping[str, RelayClient]
 
 

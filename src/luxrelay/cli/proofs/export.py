@@ -22,8 +22,8 @@ class WrittenExport(NamedTuple):
 
     verdict: ExportVerdict
     unaccounted: list[str]
-    """If it fails only because records of deletions are incomplete: the causes. The file then
-    lacks its last line, so that nobody takes its faults for a forgery."""
+    """The causes, if the export fails only because records of deletions are incomplete. The file
+    then lacks its last line, so that nobody takes its faults for a forgery."""
 
 
 def add_export_options(parser: argparse.ArgumentParser) -> None:

@@ -32,7 +32,8 @@ from luxrelay.errors import ClientRefusedError, ClientRemoteError, InputError, P
 _PAGE_MESSAGES: Final = 1000
 _RATE_WAIT_S: Final = 120.0
 _LENGTHS: Final = Struct(">Ii?")
-"""In the temporary file: of a header and its blob, -1 without one; and if that is an excerpt."""
+"""Precedes a message in the temporary file: the lengths of its header and its blob (-1 without
+one), and whether that is an excerpt."""
 _INCOMPLETE: Final = (
     "the relay's records of erasures for {} are incomplete, because they have reached their limit "
     "or began later, as after an upgrade from 0.7.0. Export from another relay or an archive, or "

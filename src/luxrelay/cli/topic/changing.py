@@ -93,7 +93,7 @@ class Standing(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """The same at all relays."""
+    """Says how a change stands at each relay."""
 
     relays: Sequence[Standing]
 

@@ -31,7 +31,8 @@ RUN_BYTES: Final = 1024 * 1024
 """The client's queue has room for several runs, so it packs one while it sends another."""
 _CELL_BYTES_MAX: Final = ENVELOPE_BYTES_MAX // 2
 _ATTRIBUTES_MAX: Final = ATTRIBUTES_MAX - 2
-"""Within both of these a cell fits an envelope, where a key and a deletion are attributes too."""
+"""A cell within both limits fits an envelope, where a record key and a deletion are attributes
+too."""
 
 
 class RecordColumns(NamedTuple):

@@ -15,7 +15,7 @@ _NO_ADVICE: Final = -1
 
 
 class _PidFlag:
-    """The same for other systems."""
+    """The flag for other systems, which compares the process id."""
 
     def __init__(self) -> None:
         self._set_in = 0

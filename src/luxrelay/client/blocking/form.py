@@ -58,7 +58,7 @@ class BlockingForm[Inner: AsyncForm]:
         self._running, self._thread, self._stop_thread = inner, thread, stop
         self._name = inner._name  # noqa: SLF001
         self._kept: Any = self
-        """For hooks, which must not keep it from being dropped."""
+        """Hooks refer to this, because they must not keep the form from being dropped."""
         self._unwatch: Callable[[], object] = lambda: None
         if inner._ends_unreferenced:  # noqa: SLF001
             self._kept = kept = alias(self)

@@ -27,7 +27,7 @@ class Receiving:
 
 
 class Disconnection(NamedTuple):
-    """Since when something does not work, in Unix milliseconds, and why."""
+    """Says since when something does not work, in Unix milliseconds, and why."""
 
     since_ms: int
     reason: str

@@ -34,7 +34,8 @@ from luxrelay.client.core.relay_choice import FAULTS
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError
 
 FRESH_S: Final = 5.0
-"""So long, a relay's statement serves all calls but those that publish at a partner's relay."""
+"""For this long, a relay's statement serves all calls but those that publish at a partner's
+relay."""
 _PAUSE_FACTOR: Final = 12
 """An earlier relay that is frozen holds up a call, so the next question waits this much longer."""
 _OWN: Final = "if all are your own, give them one token"

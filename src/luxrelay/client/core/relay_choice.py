@@ -130,7 +130,8 @@ class _Choice:
     reports: dict[int, tuple[float, Impairments]] = field(default_factory=dict)
     """When each has last described itself, and how."""
     holds: dict[tuple[Service, int], tuple[float, int]] = field(default_factory=dict)
-    """Until when each is no destination of a `RelayChoice.move`, and after how many in a row."""
+    """Maps a service and a relay to the time until which no `RelayChoice.move` goes there, and to
+    the count of such holds in a row."""
     outage_ms: int | None = None
     """When the first failure since the last success was noted, Unix milliseconds."""
 

@@ -13,7 +13,7 @@ class SealableList[Item]:
 
     def __init__(self) -> None:
         self._items: dict[int, Item | None] = {}
-        """By index; None is the seal, and the last entry."""
+        """Maps each index to its item; None is the seal, and the last entry."""
 
     def end(self) -> int | None:
         """Return the next free index; None once the list is sealed."""

@@ -76,7 +76,7 @@ class Topics:
         self.names: dict[NamespaceId, str] = {
             namespace_of(x): x if isinstance(x, UnnamedTopic) else str(x) for x in names
         }
-        """By namespace."""
+        """Maps each topic's namespace id to its name."""
 
     @property
     def scopes(self) -> Sequence[NamespaceId | str]:

@@ -19,7 +19,7 @@ from luxrelay.client.io.forks import keep_from_children
 
 _READ_BYTES: Final = 64 * 1024
 _UNREAD_BYTES_MAX: Final = 256 * 1024
-"""Beyond it the socket is not read, so that TCP holds back the sender."""
+"""Beyond this many unread bytes the socket is not read, so that TCP holds back the sender."""
 
 
 class AsyncioStream(asyncio.BufferedProtocol, ByteStream):
@@ -158,7 +158,7 @@ class AsyncioStream(asyncio.BufferedProtocol, ByteStream):
 
     @property
     def extra_attributes(self) -> Mapping[Any, Callable[[], Any]]:
-        """Only the socket."""
+        """The stream's attributes, of which the socket is the only one."""
         return {SocketAttribute.raw_socket: lambda: self._transport.get_extra_info("socket")}
 
     def _require_intact(self) -> None:

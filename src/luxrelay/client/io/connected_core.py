@@ -20,7 +20,7 @@ class ConnectedCore(ClientCore[ReadRelay]):
 
     def __init__(self, relay: Connection) -> None:
         self.client = relay.async_client()
-        """For single calls."""
+        """Makes the single calls, which need no stream."""
         self.sockets: list[MultiplexedRelay] = []
         self._witnesses: list[WitnessRelay] = []
         runtime, choice = AnyioRuntime(), relays_of(self.client)

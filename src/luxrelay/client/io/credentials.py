@@ -175,7 +175,7 @@ one costs a thread. The time doubles until a call returns, which keeps their num
 _HUNG_MAX_S: Final = 300.0
 """Where the doubling stops, so that a token comes soon after a long outage of its issuer."""
 _HUNG_CALLS_MAX: Final = 256
-"""After so many hung calls in a row, about 21 hours, it doubles again to limit the threads."""
+"""After this many hung calls in a row, about 21 hours, it doubles again to limit the threads."""
 
 
 @dataclass(slots=True)
@@ -201,7 +201,8 @@ class RenewedToken:
     def __init__(self, callback: TokenCallback, current: str = "") -> None:
         self._callback = callback
         self._calls: dict[int, _Calls] = {}
-        """By process: a fork may copy a lock that is held, and gevent patches workers after it."""
+        """Each process has its own calls: a fork may copy a lock that is held, and gevent patches
+        workers after it."""
         self.current = current
         """Empty until the callback has returned one, and after it has returned None."""
 

@@ -32,7 +32,8 @@ _REFUSED_S: Final = 5.0
 """Seconds after which a refused handshake is tried again."""
 _REDIAL_S: Final = 15.0
 _FURTHER_DIAL_S: Final = 5.0
-"""For a connection beside one that works; a frozen relay must not hold up the next for long."""
+"""The time limit for dialling a connection beside one that works; a frozen relay must not hold up
+the next for long."""
 
 
 class RelayDialler:

@@ -46,13 +46,13 @@ _FURTHER_PAUSE_S: Final = 5.0
 
 @dataclass(slots=True)
 class _FurtherCalls:
-    """After they were in vain they pause, or the last relay of a cluster would get them all."""
+    """Pauses further calls after futile ones, or the last relay of a cluster would get them all."""
 
     is_possible: bool = False
     """This is the client's only address, and leads to a cluster."""
     due_at: float = -math.inf
     healthy_until: float = -math.inf
-    """Until then, posts do not ask whether their relay is impaired."""
+    """Until this time, posts do not ask whether their relay is impaired."""
 
 
 def _is_impaired(error: ClientRefusedError | ReplicationError) -> bool:
@@ -74,7 +74,7 @@ class HttpRelay(HttpProbe):
         self._topics: Sequence[str] = ()
         """Empty if their names are withheld or unknown."""
         self._named: Sequence[str] = ()
-        """The same, also if they are withheld."""
+        """The names of the topics, also if they are withheld."""
         self._publisher = ""
         """By this random name the relay knows a request that a proxy repeats."""
 

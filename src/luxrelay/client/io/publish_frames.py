@@ -40,7 +40,8 @@ _BYTES_MAX: Final = 128 * 1024
 _UNDER_WAY_MAX: Final = 16
 """Shared frames without an answer. The next one fills up while it waits."""
 _REPLICATING_MAX: Final = 4
-"""Likewise with replicas; with more, they would time out behind each other at a busy relay."""
+"""The most unanswered frames with replicas; more would time out behind each other at a busy
+relay."""
 _ENTRY_BYTES: Final = 128
 """JSON of a condition, without its topic."""
 
@@ -59,7 +60,7 @@ class LaneBatch(NamedTuple):
 
     @property
     def size_bytes(self) -> int:
-        """At most what it takes of a frame; JSON needs up to 12 bytes for a character."""
+        """An upper bound of its bytes in a frame; JSON needs up to 12 for a character."""
         names = 12 * sum(map(len, self.topics))
         fields = 2 * names + _ENTRY_BYTES if self.condition else names
         return fields + sum([each._size_bytes for each in self.messages])  # noqa: SLF001

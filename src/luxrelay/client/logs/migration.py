@@ -23,7 +23,7 @@ def migrate(spool: LogSpool) -> None:
 
 
 def _move_from_temporary_folder(spool: LogSpool) -> None:
-    """Up to 0.7.0, a user without a writable home had the spools in a temporary folder."""
+    """Move spools out of the temporary folder that 0.7.0 used without a writable home."""
     folder = spool.folder
     for state in temporary_state_folders():
         old = LogSpool(state / folder.parent.name / folder.name)

@@ -100,8 +100,8 @@ class LoggingProcess:
 
 
 _PROCESSES: Final[dict[int, LoggingProcess]] = {}
-"""By process id. A child keeps its ancestors' entries: if their event loops were collected, they
-would unregister sockets that the ancestors still use."""
+"""Maps a process id to its state. A child keeps its ancestors' entries: if their event loops were
+collected, they would unregister sockets that the ancestors still use."""
 _REPLACED: Final[list[LoggingProcess]] = []
 
 

@@ -54,13 +54,14 @@ SLOTS_MAX: Final = 4096
 _TURN: Final = "turn.lock"
 STORED: Final = "stored"
 _IDLE_SPOOLS_MAX: Final = 64
-"""Beyond so many, empty spools are deleted after `_IDLE_S`: a topic may be named for its day."""
+"""Beyond this many spools, empty spools are deleted after `_IDLE_S`: a topic may be named for its
+day."""
 _IDLE_S: Final = 86_400
 _TEMPORARY: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EIO, errno.ESTALE})
 """After these errors the folder may have records; after others it is missing or another user's."""
 
 type Positions = dict[str, SegmentPosition]
-"""By the name of the segment."""
+"""Maps the name of each segment to the position in it."""
 type _Entry = tuple[int, Row, str, tuple[int, int]]
 """A record's time, the record, its segment's name and the position that follows it."""
 

@@ -40,12 +40,12 @@ from luxrelay.client.logs.spool import QUEUE_FULL, SLOTS_MAX, LogSpool
 _CHECK_S: Final = 0.001
 """Time between two checks that the open file still exists; each costs as much as a write."""
 _MEMORY_BYTES_MAX: Final = 32 * 1024 * 1024
-"""Without a given limit: what may be queued in memory, and however full the disk is."""
+"""Unless a limit is given, this much may be queued in memory, however full the disk is."""
 _STEP_BYTES: Final = 4 * 1024 * 1024
 """What is written beyond that between two looks at the free space."""
 _RESERVE_SHARE: Final = 0.05
 _RESERVE_BYTES_MAX: Final = 1024**3
-"""So much of the disk is left to the application and the system."""
+"""This much of the disk is left to the application and the system."""
 _POD_RESERVE_SHARE: Final = 0.2
 """By default the kubelet evicts pods, and deletes their spools, once less than 15 % is free."""
 _SEGMENTS_WANTED: Final = 32

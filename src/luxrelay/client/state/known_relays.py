@@ -13,7 +13,7 @@ from luxrelay.base.os.files import write_whole
 from luxrelay.client.state.saved_sequence import state_folder
 
 FILES_MAX: Final = 1_024
-"""Beyond this number the oldest are deleted."""
+"""Beyond this many files the oldest are deleted."""
 _BYTES_MAX: Final = 256
 _FIRM_BYTES_MAX: Final = 256 * 1024
 """A firm's record has the limits of its roster."""

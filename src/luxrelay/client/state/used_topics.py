@@ -15,7 +15,7 @@ from typing import Final
 from luxrelay.client.state.known_relays import path_of
 
 TOPICS_MAX: Final = 4096
-"""In each of the two files, and in each of the two sets in memory."""
+"""The most topics in each of the two files, and in each of the two sets in memory."""
 _DIGEST_BYTES: Final = 16
 _LINE_BYTES: Final = 2 * _DIGEST_BYTES + 1
 

@@ -41,7 +41,8 @@ class Began:
     timestamps: Mapping[NamespaceId, int] = field(default_factory=dict, compare=False)
     """Nothing up to a lane's position is newer, Unix milliseconds."""
     since_ms: int = 0
-    """After a start at the last messages or at a time, what to resume with in its place."""
+    """After a start at the last messages or at a time, a stream resumes with this time in its
+    place."""
     now_ms: int = 0
     """The relay's clock."""
     horizon_ms: int = 0
@@ -53,7 +54,7 @@ class Began:
     """How many positions the relay takes."""
     losses: Sequence[EarlierLoss] = ()
     skips: Mapping[bytes, int] = field(default_factory=dict)
-    """After a start at the last messages, the packs that it lies in, with their first index."""
+    """Maps each pack in which a start at the last messages lies to the first index to deliver."""
 
     @property
     def gone_ms(self) -> int:

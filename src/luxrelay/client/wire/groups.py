@@ -69,7 +69,7 @@ class JobDelivered(GroupEvent):
     order: Order | None = None
     """Which records run one after the other: those with the same record key, or all."""
     attempts: Mapping[int, int] = field(default_factory=dict)
-    """By index, the attempts of records that differ from ``attempt``."""
+    """Maps a record's index to its attempt, if that differs from ``attempt``."""
 
 
 def join_frame(request: JoinRequest) -> dict[str, Any]:

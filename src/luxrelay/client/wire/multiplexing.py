@@ -26,10 +26,10 @@ from luxrelay.errors import ClientRemoteError, ClientUnreachableError, LuxRelayE
 
 SUBPROTOCOL: Final = "luxrelay.v2"
 WITNESS_OFFERED: Final = f"{SUBPROTOCOL}, luxrelay.witness"
-"""With it the socket takes only a slot that no subscriber needs."""
+"""With this offer the socket takes only a slot that no subscriber needs."""
 CREDIT_BYTES: Final = 1024 * 1024
 _UNREAD_BYTES_MAX: Final = 80 * 1024 * 1024
-"""Above a member's largest window of inline payloads."""
+"""This limit is above a member's largest window of inline payloads."""
 
 
 @dataclass(slots=True)

@@ -74,7 +74,7 @@ class CertificateContents:
     """The validity periods, issuer and hosts of a relay's certificate and its authorities."""
 
     periods: Mapping[str, Sequence[ValidityPeriod]]
-    """By the setting that names the file."""
+    """Maps the setting that names a file to the validity periods of its certificates."""
     issuer_in: frozenset[str]
     """The settings whose files have the issuer of the relay's certificate."""
     hosts: frozenset[str]

@@ -38,7 +38,7 @@ class BookState(NamedTuple):
     listed: Sequence[Change]
     """Those of listed keys, which peers get; the list only grows while the relay runs."""
     digest: str
-    """The same at two relays with the same ``listed``, in any order."""
+    """This digest is equal at two relays with the same ``listed``, in any order."""
     tokens: Mapping[str, Token]
     fill: float
     """The share of the limit that ``listed`` takes."""

@@ -23,7 +23,7 @@ from luxrelay.node.core.access.tokens import Token, token_of
 from luxrelay.node.net.addresses import peer_text
 
 TOPICS_MAX: Final = 4 * NAMESPACES_MAX
-"""With settings of their own, from the file and from changes together."""
+"""The most topics with settings of their own, from the file and from changes together."""
 
 
 class ChangeCalls:

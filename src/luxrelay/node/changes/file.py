@@ -22,7 +22,7 @@ class SavedChanges(NamedTuple):
     """The cluster's changes that a relay has saved, including those not yet in force."""
 
     changes: Sequence[Change] = ()
-    """In the order of their arrival."""
+    """The changes, in the order of their arrival."""
     waiting: Collection[bytes] = frozenset()
     """The digests of those that are not in force yet."""
 

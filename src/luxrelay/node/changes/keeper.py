@@ -315,7 +315,7 @@ class ChangeKeeper:
         self._is_enforced = True
 
     def _apply(self, topics: EffectiveTopics) -> None:
-        """In this order a topic is never carried without its cut-off, policy and retention."""
+        """Apply it so that no topic is carried without its cut-off, policy and retention."""
         parts, config = self.parts, topics.config
         self._cut(topics)
         # The store pauses for a time that grows with its lanes, so only if its settings change.

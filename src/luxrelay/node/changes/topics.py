@@ -51,7 +51,8 @@ from luxrelay.node.store.topic_rules import Inherits, TopicRule, TopicRules, Whe
 from luxrelay.node.store.topic_settings import settings_of as effective_settings
 
 _CUT_OFFS_MAX: Final = 4_096
-"""In one change; a new pattern has one for each deleted topic that it carries again."""
+"""The most cut-offs in one change; a new pattern has one for each deleted topic that it carries
+again."""
 _KEEPS: Final[Mapping[str, Callable[[Any], Any]]] = {
     "when_full": lambda choice: choice != WhenFull.EVICT,
     # A queue deletes what all its groups have finished, and any other topic nothing.

@@ -27,7 +27,7 @@ from luxrelay.node.core.log import field_log
 log = field_log(logging.getLogger("luxrelay.node._refill"))
 
 _PAUSE_S: Final = 0.25
-"""After the first attempt without progress; it doubles with each further one."""
+"""The pause after the first attempt without progress; it doubles with each further one."""
 _PAUSE_MAX_S: Final = 1.0
 _RECHECK_MAX_S: Final = 30.0
 """The longest pause between two attempts at a step that was given up."""
@@ -88,7 +88,7 @@ class StartupRefill:
         self._missing: dict[str, str] = {}
         """What each ended step still lacks; empty if it is complete."""
         self._unserved: dict[str, bool] = {}
-        """By step, from its last attempt."""
+        """Says for each step whether its last attempt was unserved."""
         self._state = "it has just started"
         self._progressed_at = 0.0
 

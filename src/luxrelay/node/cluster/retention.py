@@ -56,7 +56,7 @@ class OwnTopics(NamedTuple):
     """What this relay tells its peers."""
 
     digest: str
-    """The same at relays that are configured with the same topics."""
+    """This digest is equal at relays that are configured with the same topics."""
     kept: KeptTopics
 
 

@@ -55,7 +55,8 @@ _VOUCHED: Final = b"{}"
 CONNECT_WAIT_S: Final = 3.0
 """How long after the start callers wait for a peer that is not connected."""
 FETCH_WAIT_S: Final = 15.0
-"""The same for one that is connected, or is still being dialled while none has answered."""
+"""How long callers wait for a peer that is connected, or is still being dialled while none has
+answered."""
 _LOOK_S: Final = 1.0
 _ANSWER_S: Final = 60.0
 _OBSTACLES: Final = {

@@ -39,7 +39,8 @@ _REQUEST: Final = Struct(">20sQQB")
 """Topic, period, and the length of the part's start. That follows, and then the topic's name."""
 _REQUEST_BYTES_MAX: Final = _REQUEST.size + CURSOR_BYTES_MAX + NAME_BYTES_MAX
 _REFUSED: Final = b"refused"
-"""The same for a private topic and an unknown one, so that a partner cannot probe for names."""
+"""The answer is the same for a private topic and an unknown one, so that a partner cannot probe for
+names."""
 
 
 @dataclass(slots=True)

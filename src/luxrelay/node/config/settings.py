@@ -36,7 +36,7 @@ KEYS: Final = tuple(
         key=lambda each: (*SECTIONS, *REPEATED).index(each.section),
     )
 )
-"""In the order of the template and the reference."""
+"""All configuration keys, in the order of the template and the reference."""
 
 
 OPEN_NETWORK: Final[dict[str, Any]] = {

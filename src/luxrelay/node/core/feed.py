@@ -55,7 +55,8 @@ class CommitNotice:
     blob: bool = False
     """The message was stored earlier, and now its blob has arrived."""
     displaced: bool = False
-    """Beside ``blob``, so that no head moves: it is news of the displaced messages instead."""
+    """Whether this is news of the displaced messages; ``blob`` is then set, so that no head
+    moves."""
     size_bytes: int = 0
     """Payload bytes that came; what a header only announces does not count."""
     records: int = 1
@@ -150,7 +151,7 @@ class CommitFeed:
         self.overflows = 0
         """Times that notices were dropped."""
         self.dropped_overtaking = Overtaking.NO
-        """For `look_everywhere`: the highest among the notices that were dropped just now."""
+        """The highest value among the notices that were dropped just now, for `look_everywhere`."""
 
     def committed(self, commit: Commit) -> None:
         """Notify listeners of what a commit has displaced, completed and stored; any thread."""

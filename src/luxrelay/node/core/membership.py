@@ -18,7 +18,7 @@ from luxrelay.bus.model.groups import DEAD_LETTERS
 from luxrelay.bus.topics.patterns import PatternIndex, TopicPattern
 
 TopicLimits = Mapping[str, frozenset[str]]
-"""For each limited pattern, the names of the members that may have its topics."""
+"""Maps each limited pattern to the names of the members that may have its topics."""
 
 
 def unkept(limits: TopicLimits, other: TopicLimits) -> list[str]:

@@ -23,12 +23,12 @@ USER: Final = 10641
 """The user and group of the image."""
 VOLUME: Final = "/var/lib/luxrelay"
 DATA_DIR: Final = f"{VOLUME}/data"
-"""Below the mount point, which may belong to root and contain ``lost+found``."""
+"""The data folder is below the mount point, which may belong to root and contain ``lost+found``."""
 SPARE_VOLUME: Final = "/var/lib/luxrelay-spare"
 """A second volume, since the keys are mounted read-only; it stays when the first is replaced."""
 CONFIG_DIR: Final = "/etc/luxrelay"
 STOP_S: Final = 30
-"""From SIGTERM to SIGKILL; above the default of ``node.stop_grace_ms``."""
+"""The time from SIGTERM to SIGKILL, which is above the default of ``node.stop_grace_ms``."""
 COMPOSE_FILE: Final = "compose.yaml"
 KUSTOMIZATION_FILE: Final = "kustomization.yaml"
 

@@ -26,7 +26,7 @@ from luxrelay.node.deployment.plan import (
 _RESOURCES_FILE: Final = "kubernetes.yaml"
 _CAN_STOP_S: Final = 300
 _GRPC: Final = 2
-"""From the gateway's port to the one that the manual gives to its gRPC listener."""
+"""The distance from the gateway's port to the one that the manual gives to its gRPC listener."""
 
 _KUSTOMIZATION: Final = """\
 # Written by `luxrelay cluster init`. Apply it with `kubectl apply -k .`, also after each change.

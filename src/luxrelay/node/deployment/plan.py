@@ -20,7 +20,7 @@ AUTHORITY_FILE: Final = "ca.pem"
 CERTIFICATE_FILE: Final = "relay.pem"
 CERTIFICATE_KEY_FILE: Final = "relay.key"
 PORT_STEP: Final = 20
-"""From one relay's ports to those of the next on the same host."""
+"""The distance from one relay's ports to those of the next on the same host."""
 _GOSSIP, _SYNC, _HTTP, _ADMIN = -3, -2, -1, 1
 """The other listeners, relative to the gateway's port."""
 _TTL_MS: Final = 7 * DAY_MS

@@ -21,7 +21,7 @@ class EraseRequest(NamedTuple):
 
     scope: OrderScope
     targets: Sequence[bytes]
-    """For the scope KEY, the id of one topic."""
+    """What is to be erased; for the scope KEY, the id of one topic."""
     record_keys: Sequence[str] = ()
     whole_pack: bool = False
     """A target that is a record stands for its pack."""

@@ -39,7 +39,7 @@ log = field_log(logging.getLogger("luxrelay.node._health"))
 
 LOOK_S: Final = 1.0
 WRITE_S: Final = 4.0
-"""Between two synced writes, while the last has succeeded."""
+"""The pause between two synced writes, while the last has succeeded."""
 RESERVE_BYTES: Final = 256 * 1024 * 1024
 """Below this much free space, or a tenth of a small volume, the disk is full. It stays so until
 there is half as much again."""

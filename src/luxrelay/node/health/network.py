@@ -93,7 +93,7 @@ class MostRefused(NamedTuple):
 
     @property
     def text(self) -> str:
-        """The same as text for users."""
+        """Says the refused fraction and its cause as text for users."""
         what = "peers that came are" if self.reason == NETWORK else "messages from peers were"
         why = "of another network or version" if self.reason == NETWORK else "refused"
         code = "" if self.reason == NETWORK else f" as {self.reason}"
@@ -196,7 +196,7 @@ class NetworkSources:
     objection: Callable[[], str] = str
     """Why the last peer of another network was refused."""
     alone_s: Callable[[], float] = float
-    """As ``quiet_s``, at a relay that names no peer and remembers some; otherwise 0."""
+    """Returns ``quiet_s`` at a relay that names no peer and remembers some; otherwise 0."""
 
 
 class NetworkHealth:

@@ -39,7 +39,7 @@ _FAULT_PAUSE_S: Final = 60.0
 _BLOBS_PAUSE_S: Final = 0.05
 """Seconds in which headers without blob are gathered before peers are asked."""
 _BLOBS_FEW: Final = 256
-"""For each so many missing blobs, that pause is longer by as much again."""
+"""That pause grows by its own length for every batch of this many missing blobs."""
 _HELD_PAUSE_S: Final = 0.0001
 """Pause for each message that still waits for the provider, since a release looks at them all."""
 _FOLLOWED_S: Final = 1.0

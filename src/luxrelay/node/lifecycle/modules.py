@@ -37,7 +37,7 @@ class ModuleState(Enum):
     """The stages of a module's life."""
 
     WAITING = "waiting"
-    """Not started yet."""
+    """The module has not started yet."""
     STARTING = "starting"
     RUNNING = "running"
     PAUSING = "pausing"

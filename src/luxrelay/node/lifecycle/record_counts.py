@@ -10,7 +10,7 @@ from luxrelay.node.core.rounds import abandoned_on_cancel
 from luxrelay.node.store import RelayStore
 
 _REST_S: Final = 0.05
-"""Between two steps, since each holds up the writes."""
+"""The pause between two steps, since each holds up the writes."""
 _LOOK_S: Final = 60.0
 """A step may fail, and a store that is opened again after a failed write may have lost some."""
 

@@ -88,11 +88,12 @@ class BookEntry:
     retry_at: float = 0.0
     """Monotonic seconds before which it is not dialled."""
     away_until: float = 0.0
-    """The same after we disconnected it; a dial that is in progress does not reset this."""
+    """The monotonic time before which a peer that we disconnected is not dialled; a dial that is in
+    progress does not reset this."""
 
 
 class AddressBook:
-    """At most ``book_max`` peers, each redialled with exponential backoff.
+    """Keeps at most ``book_max`` peers, and redials each with exponential backoff.
 
     Above the limit, the entry of the least trusted source is evicted, and among those the one with
     most failures. A peer is forgotten after ``dial_failures_max`` failures, unless the operator

@@ -55,7 +55,7 @@ class IdentityClash:
 
     @property
     def text(self) -> str:
-        """The same for people."""
+        """Describes the clash for people."""
         return _WORDS[self.kind][0].format(peer=self.peer, at=" and ".join(self.addresses))
 
     @property

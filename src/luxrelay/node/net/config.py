@@ -69,7 +69,7 @@ class NetConfig:
     exchange: bool = setting(True, key="gossip.exchange")
     """Exchange signed peer records with other nodes."""
     dht: bool = setting(False, key="gossip.dht")
-    """Also discover peers through a distributed hash table, and answer its queries (LP-6420
+    """Whether to discover peers through a distributed hash table, and answer its queries (LP-6420
     §1.2)."""
     dht_interval_s: float = setting(
         60.0,

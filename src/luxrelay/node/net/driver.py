@@ -359,7 +359,7 @@ class GossipDriver:
     def publish_now(
         self, items: Sequence[tuple[str, bytes]], *, waits_for: Container[bytes] | None = None
     ) -> list[int] | None:
-        """Like `publish`, but write at once; if that would wait, do nothing and return None."""
+        """Publish at once; if that would wait, do nothing and return None."""
         if self._pressed(waits_for) or len(list(self._batches(items))) > 1:
             return None
         return self._publish(items, last=True)

@@ -115,7 +115,7 @@ class PeerFinder:
                 del self._known[next(iter(self._known))]
 
     def closest(self, key: bytes, without: PeerId) -> list[PeerId]:
-        """Up to `ANSWER_MAX` known peers next to a key, the nearest first."""
+        """Return up to `ANSWER_MAX` known peers next to a key, the nearest first."""
         place = distance_key(key)
         near = sorted(self._known, key=lambda peer: self._known[peer][0] ^ place)
         return [peer for peer in near[: ANSWER_MAX + 1] if peer != without][:ANSWER_MAX]

@@ -25,7 +25,7 @@ from luxrelay.node.net.config import NetConfig
 SHARE: Final = 4
 """One network may use 1 / SHARE of the handshake slots."""
 PRIVATE_SHARE: Final = 2
-"""The same for a private network."""
+"""One private network may use 1 / PRIVATE_SHARE of the handshake slots."""
 _PACED_MAX: Final = 1024
 """The number of remembered addresses at which those with full buckets are forgotten."""
 

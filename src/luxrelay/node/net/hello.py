@@ -46,7 +46,7 @@ class Hello:
     version: int = VERSION
     """Version of the relay protocol."""
     roles: tuple[str, ...] = ("relay",)
-    """At most eight; one that is no `NodeRole` is ignored."""
+    """The node's roles, at most eight; one that is no `NodeRole` is ignored."""
     agent: str = ""
     """Program and version, such as ``luxrelay/0.9.0``."""
     frame_max: int = 1024 * 1024

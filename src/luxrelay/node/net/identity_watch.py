@@ -80,7 +80,7 @@ class IdentityWatch:
         self._hellos = hellos
         self._configured = [_target(text) for text in (*config.peers, *config.bootstrap)]
         self._reported: dict[object, tuple[float, list[_Target]]] = {}
-        """By the reporter's host: when its report expires, and the reported addresses."""
+        """Maps the reporter's host to when its report expires, and the reported addresses."""
         self._probed: dict[_Target, tuple[float, Instance | None]] = {}
         self._newcomers: dict[PeerId, tuple[Instance, list[INetConn]]] = {}
         """An instance that was seen, and the connections with other ones at that time."""

@@ -44,7 +44,7 @@ class GossipLink:
     dialable: bool | None = None
     """Whether the address in its record has taken our connection; None if that was not tried."""
     reached_us: bool | None = None
-    """The same of our address, as it says."""
+    """Whether our address has taken the peer's connection, as the peer says."""
     nearness: int = 0
     """The `records.nearness` of its address when it said so."""
     closed: bool = False

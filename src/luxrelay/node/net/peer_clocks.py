@@ -69,7 +69,7 @@ class ClockOffset:
 
     @property
     def text(self) -> str:
-        """The same as text for users."""
+        """Describes the offset as text for users."""
         if not self.peers and not self.wrong:
             return "no peer has reported its clock"
         side = "ahead of" if self.offset_ms >= 0 else "behind"
@@ -106,7 +106,7 @@ class _Verdict(NamedTuple):
     """Our wall clock minus our steady one when it was reached."""
     until_ms: float
     base_ms: int | None
-    """While our clock is wrong: the peers' time minus our steady clock."""
+    """While our clock is wrong, this is the peers' time minus our steady clock."""
 
 
 class PeerClocks:
@@ -130,7 +130,7 @@ class PeerClocks:
         """When a peer last confirmed that our clock is wrong, by the steady clock."""
         self._expires_from_ms = -math.inf
         self._jump = 0, 0
-        """By how much our clock has jumped, and when."""
+        """Says by how much our clock has jumped, and when."""
 
     def connected(self, peer: bytes) -> None:
         """Register a connected peer, whose reported times are kept from now on."""

@@ -24,7 +24,7 @@ from luxrelay.node.net.streams import RelayStream, encode_frame
 _LOG: Final = logging.getLogger("luxrelay.net.peer_streams")
 
 PAUSE_S: Final = 0.25
-"""Before a stream is opened again; a peer admits few streams a second."""
+"""The pause before a stream is opened again; a peer admits few streams a second."""
 PAUSE_MAX_S: Final = 5.0
 """The pause doubles up to this while streams fail sooner than this."""
 _REFUSAL_S: Final = 3.0

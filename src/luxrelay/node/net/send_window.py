@@ -101,7 +101,8 @@ class TcpSendWindow:
         self.crowded = False
         """Whether the last round's data queued, which means that the path is saturated."""
         self.queued = False
-        """The same by the last sample alone; `crowded` needs a round that filled the window."""
+        """Whether data queued in the last sample alone; `crowded` needs a round that filled the
+        window."""
         self._sampled_at = self._fresh_until = -inf
         self._draining = False
         self._doubling = True

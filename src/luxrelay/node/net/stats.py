@@ -194,8 +194,8 @@ class NetStats:
     clock: ClockOffset = field(default_factory=ClockOffset)
     """How far our wall clock is from those of the peers."""
     clock_offsets: dict[bytes, int] = field(default_factory=dict)
-    """The same for each peer that reported its clock, in milliseconds; positive if ours is
-    ahead."""
+    """How far our clock is from that of each peer that reported its clock, in milliseconds;
+    positive if ours is ahead."""
     quiet_s: float | None = None
     """Seconds since the last byte of any peer; None without peers, now and in the configuration."""
     clashes: tuple[IdentityClash, ...] = ()

@@ -533,7 +533,7 @@ class PeerWriter:
         return WriterEnd.OVERFLOWED if self._overflowed else WriterEnd.STALLED
 
     def _gather(self) -> bytes:
-        """Up to 64 KiB of what waits, 16 KiB after long writes, taken out of the queue."""
+        """Take up to 64 KiB out of the queue, or 16 KiB after long writes."""
         frames = self._frames
         parts: list[bytes] = []
         room = _SLOW_CHUNK if self.slow or self._took > _LONG_WRITE_S else COALESCED_BYTES

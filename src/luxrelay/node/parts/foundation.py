@@ -61,7 +61,7 @@ class BaseParts:
     """What the builders of all other parts start from."""
 
     config: NodeConfig
-    """As of the start; a reload does not change it."""
+    """The configuration as of the start; a reload does not change it."""
     topics: CurrentTopics
     identity: SigningKey
     store: RelayStore

@@ -45,7 +45,8 @@ class Durability(StrEnum):
     FSYNC = "fsync"
     """The write-ahead log is on disk, so the message survives a power cut."""
     GROUP = "group"
-    """The same, but writes that no caller waits for share one sync every group_interval_ms."""
+    """As safe as `FSYNC`, but writes that no caller waits for share one sync every
+    group_interval_ms."""
     OS = "os"
     """The operating system has the bytes: the message survives a crash, but not a power cut."""
 

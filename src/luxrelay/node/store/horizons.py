@@ -73,7 +73,7 @@ class KnownLoss(NamedTuple):
 
     learned_ms: int = 0
     since_ms: int = 0
-    """From when the two were apart."""
+    """The time from which the two relays were apart."""
 
 
 class Horizons:
@@ -85,7 +85,7 @@ class Horizons:
         self._watermark = watermark
         self._config = config
         self._oldest: dict[NamespaceId | None, int] = {}
-        """For each topic, the newest timestamp of its oldest lane that has messages."""
+        """Maps each topic to the newest timestamp of its oldest lane that has messages."""
         self._marks: dict[bytes, int] = {}
         self._shared_at_start: dict[NamespaceId, int] = {}
         self.opened_ms = 0

@@ -48,7 +48,7 @@ class HotCache:
         self._size_max = config.hot_bytes_max
         self._ttl_ms = config.hot_ttl_ms
         self._rows: dict[bytes, dict[bytes, bytes]] = {}
-        """For each message id, the batch that holds its row."""
+        """Maps each message id to the batch that holds its row."""
         self._batches: deque[dict[bytes, bytes]] = deque()
         """Batches of rows by message id, the oldest first."""
         self._first_expiry = 2**64

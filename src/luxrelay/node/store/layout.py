@@ -186,9 +186,9 @@ class BlobLocation(IntEnum):
     ABSENT = 0
     """The blob has not arrived, or the header has none."""
     INLINE = 1
-    """In the header's row."""
+    """The blob is in the header's row."""
     APART = 2
-    """In a row of its own, shared by every message that refers to it."""
+    """The blob is in a row of its own, shared by every message that refers to it."""
     EXCERPT = 3
     """Some of its records were erased, and the header's row has an excerpt of the others."""
 

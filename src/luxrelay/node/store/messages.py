@@ -117,13 +117,13 @@ class IncomingMessage:
     replicated: bool = False
     """Another relay has accepted it, so the quota of a queue does not refuse it."""
     expires_at: int = 0
-    """For a restore, its expiry in the original store, Unix milliseconds; 0 lets the configuration
-    decide. The retention window applies all the same."""
+    """A restored message's expiry in the original store, Unix milliseconds; 0 lets the
+    configuration decide. The retention window applies all the same."""
     request: int = 0
     """Tells clients' requests in one put apart. Once a message has lost its slot, the later ones of
     its request and lane get LOST_SLOT too, or they would pass it. 0 decides each on its own."""
     excerpt: bytes = b""
-    """In place of the blob: the verified remaining records of a partly erased pack."""
+    """Stands in for the blob, and has the verified remaining records of a partly erased pack."""
 
     def __post_init__(self) -> None:
         """Validate the fields."""
@@ -203,7 +203,7 @@ class StoredMessage:
     sidecar_len: int = field(default=0, compare=False)
     """Bytes of its TFHE sidecar here, which `RelayStore.get_blob` returns; 0 without one."""
     excerpt: bytes = b""
-    """In place of the blob: the remaining records of a pack of which some were erased."""
+    """Stands in for the blob, and has the remaining records of a pack of which some were erased."""
 
     _header: MsgHeader | None = field(default=None, init=False, repr=False, compare=False)
 

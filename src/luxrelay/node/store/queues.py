@@ -55,4 +55,4 @@ class QueueReleases:
     released: Callable[[NamespaceId, NamespaceHead], Releasable] = lambda _queue, _: Releasable()
     """Answers for a queue and one of its lanes; it is called under the writer's lock."""
     is_other: Callable[[NamespaceId, NamespaceId, int, ContentId], bool] = lambda *_: False
-    """For a queue, lane and sequence: whether a content is known not to be the finished job."""
+    """Says for a queue, lane and sequence whether a content is known not to be the finished job."""

@@ -49,7 +49,8 @@ that eviction never leads to refetching the evicted messages."""
 RELEASE_LANES_PERCENT: Final = 60
 """Above this percentage of ``store.lanes_max``, queues let their finished lanes go."""
 WARN_LANES_PERCENT: Final = 70
-"""Above this one the health page warns, which finished lanes thus never cause."""
+"""Above this percentage of ``store.lanes_max`` the health page warns, which finished lanes thus
+never cause."""
 WARN_BYTES_PERCENT: Final = 70
 """Above this percentage of a limit that refuses, the health page warns."""
 END_USER_LANES_PERCENT: Final = 75
@@ -172,10 +173,11 @@ class _StorageAccount:
     has_letters: bool = False
     evicts: bool = True
     family: str = ""
-    """Like the quota, these two stay while it has messages, also if its name comes late."""
+    """Like the quota, `evicts` and `family` stay while the account has messages, also if its name
+    comes late."""
 
     groups: dict[LaneRoute, _StorageAccount] = field(default_factory=dict)
-    """The same members by their route; empty while all have been the relay's own."""
+    """Groups the members by their route; empty while all have been the relay's own."""
 
     def group(self, route: LaneRoute, namespace: NamespaceId, size_bytes: int) -> None:
         """Record a size within a route's group; call it before `resize`."""

@@ -97,7 +97,7 @@ class RangeChanges:
     def __init__(self, committed: ReleasedRanges, batch: RowBatch) -> None:
         self._committed, self._batch = committed, batch
         self._changed: dict[NamespaceId, dict[int, ReleasedRange | None]] = {}
-        """By lane and last sequence; None for a deleted row."""
+        """Maps a lane and a last sequence to the changed row, or to None for a deleted one."""
         self._emptied: list[NamespaceId] = []
 
     def at(self, lane: NamespaceId, seq: int) -> ReleasedRange | None:

@@ -56,7 +56,7 @@ class StoreRow(Protocol):
 
     @property
     def excerpt(self) -> bytes:
-        """In place of the blob: the remaining records of a partly erased pack."""
+        """The remaining records of a partly erased pack, which stand in for the blob."""
         ...
 
     @property

@@ -119,7 +119,7 @@ class _PartialPage:
 
     request: int
     lanes: list[tuple[AskPage, Sequence[WireMessage]]]
-    """For each lane, all messages received so far."""
+    """Maps each lane to all messages received so far."""
 
 
 _Answer = _Listed | _Received | _PartialPage | _Fetched | _Failed
@@ -220,7 +220,7 @@ class _CatchUpRun:
         """Our lanes with holes, and the head above which a peer would be asked for several."""
         self._scope = CallScope()
         self._reasons: dict[str, str] = {}
-        """For each peer, why its last failed call failed."""
+        """Maps each peer to why its last failed call failed."""
         self._due: dict[int, tuple[AskHeads | AskPage, Transfer]] = {}
         """The watchdog of each request, in case its thread never reports; progress extends it."""
         self._stored: dict[int, AcceptResult] = {}

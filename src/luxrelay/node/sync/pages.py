@@ -195,7 +195,7 @@ class ServedPageRequest:
     blob_size: int
     """Bytes of a blob above which it is left out; 0 for 2 MiB."""
     held: bool
-    """Also return expired messages that are held for the archive (J8)."""
+    """Whether to also return expired messages that are held for the archive (J8)."""
     descending: bool
     """Read each range from its upper end."""
     cursor_key: bytes = field(repr=False)

@@ -38,7 +38,7 @@ from luxrelay.sync.rpc.seal_calls import Sealer, get_seal
 from luxrelay.sync.rpc.uplink import BlobUplink
 
 HEAD_BYTES: Final = 160
-"""About what a head takes on the wire."""
+"""The approximate bytes that a head takes on the wire."""
 BLOB_PART_BYTES: Final = 32 * 1024
 """Bytes of a blob in one frame of GetBlobParts: two seconds of 128 kbit/s."""
 RECENT_MESSAGES: Final = 1_000

@@ -180,9 +180,9 @@ class _Heads(NamedTuple):
     decoded: pa.RecordBatch
     """Their fields by `decode_columns`."""
     places: Indices
-    """For each row, the index of its distinct header; -1 if it has none."""
+    """Has for each row, the index of its distinct header; -1 if it has none."""
     firsts: Indices
-    """For each distinct header, the first row that has it."""
+    """Has for each distinct header, the first row that has it."""
     alone: bool
     """Whether every row has a header of its own, so that header and row indexes are equal."""
 
@@ -254,9 +254,9 @@ class _Judged(NamedTuple):
     kinds: list[Judgement]
     """The different answers."""
     which: Indices
-    """For each header, the index of its judgement in ``kinds``."""
+    """Has for each header, the index of its judgement in ``kinds``."""
     refused: Mask
-    """For each judgement, whether it is a refusal."""
+    """Says for each judgement whether it is a refusal."""
 
 
 def _judge(heads: _Heads, good: Indices, parents: pa.Array, rules: ArchiveRules) -> _Judged:

@@ -18,7 +18,7 @@ from luxrelay.bus.records.pack import record_count
 from luxrelay.spark.rows.remainders import remainder_of
 
 _PACK_STARTS: Final = [MARKER + bytes([x]) for x in range(256) if x & PACK_FLAG]
-"""Not an Arrow array: making the first one imports pandas, which no planner needs."""
+"""This is no Arrow array: making the first one imports pandas, which no planner needs."""
 
 
 class CutPack(NamedTuple):

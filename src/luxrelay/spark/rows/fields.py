@@ -29,7 +29,8 @@ FIELD_COLUMNS: Final = pa.schema([*ENVELOPE_COLUMNS, *KEY_COLUMNS, RETRY])
 
 _KIND: Final = RECORD_KIND.encode()
 _STAND_IN: Final = b"x"
-"""For an id or a key that is cut out. A malformed cell has neither, so it shows the verdict too."""
+"""Stands in for an id or a key that is cut out. A malformed cell has neither, so it shows the
+verdict too."""
 _USUAL_BYTES_MAX: Final = ID_BYTES_MAX
 """Such a cell breaks no limit of size, with its own id and key or with their stand-ins."""
 

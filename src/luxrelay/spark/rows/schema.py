@@ -106,7 +106,6 @@ class Table:
     meaning: str
     """What one row is."""
     columns: tuple[Column, ...]
-    """In order."""
     partition_by: tuple[str, ...] = ()
     """Columns that become folders."""
     key: tuple[str, ...] = ()

@@ -34,7 +34,7 @@ _OF_SOURCE: Final = ("subscribe", "owners", "failOnDataLoss")
 """The options that mean what they do in other reads."""
 _MISTAKES: Final = {"relays": "tables are read at gateways, not at sync ports: give gateway"}
 _BATCH_ROWS: Final = 1_000
-"""So many of the largest payloads still fit a column of Arrow."""
+"""This many of the largest payloads still fit a column of Arrow."""
 _VALUES: Final[Mapping[str, Callable[[TopicMessage], object]]] = {
     "topic": attrgetter("topic"),
     "sender": attrgetter("sender"),

@@ -53,7 +53,7 @@ class Planned(NamedTuple):
     unseen: tuple[Span, ...] = ()
     """What lies below the start of new namespaces, and may be at a relay that is away."""
     aliases: tuple[tuple[bytes, bytes], ...] = ()
-    """In every task: the lanes that it reads for an alias, each with that alias (`forks`)."""
+    """Every task has the lanes that it reads for an alias, each with that alias (`forks`)."""
 
 
 class ReadTask(Protocol):

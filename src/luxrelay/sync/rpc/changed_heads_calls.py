@@ -38,7 +38,7 @@ class HorizonFields(NamedTuple):
     unread_ms: int
     last_forgotten: Sequence[pb.ForgottenLane] = ()
     store_since_ms: int = 0
-    """Since when the relay's store has been whole; 0 if that is not known."""
+    """The time since which the relay's store has been whole; 0 if that is not known."""
     topics: Mapping[bytes, int] = MappingProxyType({})
     """The horizons that are later than ``horizon_ms``, by the topic's id."""
 

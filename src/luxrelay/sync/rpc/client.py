@@ -73,7 +73,7 @@ _SYNC_NAMESPACE: Final = "/lux.relay.v1.RelaySync/SyncNamespace"
 SENDER_CURSOR_BYTES: Final = c.NAMESPACE_BYTES + 8 + c.HASH_BYTES
 """Namespace, sequence and content id of a message."""
 TIME_CURSOR_BYTES: Final = 8 + SENDER_CURSOR_BYTES
-"""The same, preceded by the timestamp."""
+"""The size of a sender's cursor that is preceded by the timestamp."""
 
 
 class SearchCalls(RelayConnection):

@@ -167,8 +167,8 @@ class SyncServerConfig:
     limit_local: bool = False
     """Whether the rates of a peer hold for programs of this machine as well."""
     limit_known: bool = True
-    """The same for callers with a token or a certificate, and peers that a relay is configured
-    with."""
+    """Whether the rates hold for callers with a token or a certificate, and peers that a relay is
+    configured with."""
     keepalive_ms: int = KEEPALIVE_MS
     """How often a silent connection with open calls is asked whether the other side is there,
     milliseconds."""
@@ -340,7 +340,7 @@ class SyncClientConfig:
     publish_bytes: int = 1024 * 1024
     """A PublishRequest is closed when another item would carry it past this many bytes."""
     held: bool = False
-    """Also get the expired payloads and contents that a relay keeps for an archive."""
+    """Whether to also get the expired payloads and contents that a relay keeps for an archive."""
 
     @classmethod
     def waiting(cls, timeout_s: float | None) -> SyncClientConfig:

@@ -101,7 +101,7 @@ def with_token(channel: grpc.Channel, token: str | Callable[[], str]) -> grpc.Ch
 
 _ADDRESS: Final = re.compile(r"(?:\[[0-9A-Fa-f:.%]+\]|[^\s:/\[\]]+):([0-9]{1,5})")
 _TOKEN: Final = re.compile(r"[!-~]{0,8192}", re.ASCII)
-"""As long as the longest JWT that a gateway takes."""
+"""A token may be as long as the longest JWT that a gateway takes."""
 
 
 class Streaming[AnswerT](Protocol):

@@ -211,7 +211,7 @@ def _condition_of(call: Any) -> Any:
 
 
 class _DirectPump(_Pump):
-    """The same without a thread: the caller waits on gRPC's condition, with our deadline.
+    """Pumps without a thread: the caller waits on gRPC's condition, with our deadline.
 
     gRPC has no public deadline for one frame, so the ``wait`` of this one condition is replaced.
     A thread for each call cost 200 clients a quarter of their CPU time.

@@ -9,7 +9,7 @@ from luxrelay.base.parsing.wire import varint
 from luxrelay.sync.rpc.client import RelaySyncClient
 
 READY: Final = "luxrelay.ready"
-"""Apart from the port's own services, which an unready relay still serves to its peers."""
+"""This service is apart from the port's own, which an unready relay still serves to its peers."""
 REFILLED: Final = "luxrelay.refilled"
 """Serves once the relay has fetched what its peers had at its start."""
 PEER: Final = "luxrelay.peer."

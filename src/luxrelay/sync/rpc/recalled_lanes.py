@@ -20,7 +20,7 @@ _PAGE_COST: Final = 100
 
 
 class RecalledLanes:
-    """Without a time, a relay names only one lane of a topic."""
+    """Keeps a relay's forgotten lanes, of which it names only one a topic unless given a time."""
 
     def __init__(self) -> None:
         self.since_ms: int | None = None

@@ -51,7 +51,7 @@ REQUESTS: Final[dict[StreamKind, Any]] = {
 }
 """The protobuf request type of each method."""
 PREFIX: Final = "p2p:"
-"""Before the peer id in the name of a peer over streams, so that it is no sync peer's address."""
+"""Precedes the peer id in the name of a peer over streams, so that it is no sync peer's address."""
 PART: Final = b"\x00"
 END: Final = b"\x01"
 REFUSED: Final = b"\x02"

@@ -67,7 +67,7 @@ class GroupConnector:
         self.placement = Placement(core, self._relays, Topics(request.topic), holding)
         """Whoever opens the member runs it."""
         self._forged: dict[int, tuple[float, str]] = {}
-        """By a relay's index, until when it is avoided, and why."""
+        """Maps a relay's index to until when it is avoided, and why."""
         self._request, self._holding = request, holding
         self._last = self._relays.clients[0]
         first = self._relays.place(self._last)

@@ -69,7 +69,7 @@ class Holdings:
         self._last_call = Receiving()
         """The last that has taken a message."""
         self.handles = WeakSet[MemberHandle]()
-        """Not empty while the application refers to a job."""
+        """This set is not empty while the application refers to a job."""
         self._handle: Callable[[], MemberHandle | None] = lambda: None
 
     @property

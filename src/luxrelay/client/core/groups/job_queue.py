@@ -16,9 +16,9 @@ class JobQueue:
 
     def __init__(self) -> None:
         self.ready: deque[LeasedJob] = deque()
-        """In the order of their delivery."""
+        """The jobs that may begin, in the order of their delivery."""
         self._aside: dict[LeasedJob, LeasedJob] = {}
-        """By the job that each waits for."""
+        """Maps a job to the one that waits for it."""
 
     def __len__(self) -> int:
         return len(self.ready) + len(self._aside)

@@ -58,7 +58,7 @@ class Lease:
         self.source: MessageSource | None = None
         """None until its payload is here."""
         self.earlier: dict[int, int] = {}
-        """For each record of a chain but the first, the index of the one before it."""
+        """Maps each record of a chain but the first to the index of the one before it."""
         self.succeeded: set[int] = set()
         """The acknowledged records, if it has a chain."""
         self.taken_back: set[int] = set()

@@ -28,8 +28,8 @@ from luxrelay.client.core.witnesses.lag_check import proof_of
 from luxrelay.client.core.witnesses.polling import WitnessPoll
 
 _RECENT_PERIODS: Final = 12
-"""For so many ``failover_s`` a relay is behind for lack of a job; after that the job is taken to be
-finished, or the relay would never get its members back."""
+"""For this many periods of ``failover_s`` a relay is behind for lack of a job; after that the job
+is taken to be finished, or the relay would never get its members back."""
 
 
 class Destination(NamedTuple):
@@ -55,7 +55,7 @@ class Placement:
         self._lags: dict[int, ReportedHead] = {}
         """What each relay was last found to lack."""
         self._avoided: dict[int, float] = {}
-        """Until when each is no destination."""
+        """Maps each relay's index to the time until which no member moves there."""
         self._own: int | None = None
         self._found: Destination | None = None
         self._changed = Signal(core.runtime)

@@ -55,9 +55,10 @@ class Prefetch:
         self.records_per_job = 1
         """More than 1 while the relay delivers whole packs."""
         self.job_time = MeanTime()
-        """From taking a job to settling it."""
+        """The mean time from taking a job to settling it."""
         self._ask_time = MeanTime()
-        """From taking a job to asking for the next, which is shorter if several are held."""
+        """The mean time from taking a job to asking for the next, which is shorter if several are
+        held."""
         self.taken_at: float | None = None
         """When the application was given its last job, until it has `asked`."""
 

@@ -55,7 +55,7 @@ _TRANSIENT: Final = frozenset(
 _PROVIDER_FAILING_MS: Final = 1000
 """A relay whose provider fails asks for at least this pause; one that awaits an answer for less."""
 _ANY_RELAY: Final = -1
-"""Among the holders of a message that was stored: it may have spread, whoever denies it later."""
+"""Stands among the holders of a stored message, which may have spread whoever denies it later."""
 _HOLDER_WAIT_MS: Final = 15_000
 """How long a refused message waits for the answer of another relay that may have stored it."""
 

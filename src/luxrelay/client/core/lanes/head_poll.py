@@ -17,7 +17,7 @@ from luxrelay.client.core.ports import LaneRelay
 from luxrelay.client.core.relay_choice import FAULTS, RelayChoice
 
 PAUSE_S: Final = 0.25
-"""Between two questions to a relay that is away or not ready."""
+"""The pause between two requests to a relay that is away or not ready."""
 
 
 def heads_needed(relays: int, replicas: int) -> int:

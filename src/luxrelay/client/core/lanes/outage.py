@@ -7,7 +7,7 @@ from luxrelay.client.core.ports import Runtime
 
 
 class OutagePauses:
-    """Otherwise a client would connect once for each waiting topic after every pause."""
+    """Spares a client from connecting once for each waiting topic after every pause."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime

@@ -25,7 +25,8 @@ from luxrelay.bus.answers import Head
 from luxrelay.bus.seq_ranges import inside
 
 TWINS_MAX: Final = 32
-"""Beyond so many duplicates of one message, the likelier cause is a proxy that repeats requests."""
+"""Beyond this many duplicates of one message, the likelier cause is a proxy that repeats
+requests."""
 _LEAD_MAX: Final = 65_536
 """How far one relay's head may be ahead of the others, when none has proof."""
 

@@ -68,7 +68,7 @@ class SenderContext:
     policy_hash: bytes = b""
     """Signed in place of the one that the relay names, if not empty."""
     bound_network: str = ""
-    """Likewise, the network that signatures are bound to."""
+    """The network that signatures are bound to; if not empty, it overrules what the relay names."""
 
     queue: QueueTotals = field(default_factory=QueueTotals)
     """The queue totals of all the sender's lanes, which share the limits of ``config``."""

@@ -33,7 +33,7 @@ class Room:
     size_bytes: int
     is_small: bool = False
     granted: Flag | None = None
-    """While it waits."""
+    """The flag on which the request waits for its room; None unless it waits."""
 
 
 class Uplink:
@@ -47,7 +47,8 @@ class Uplink:
         self.probe: Callable[[int], Awaitable[None]] | None = None
         """Makes the transport measure the link with the given number of bytes."""
         self.moved_at = -math.inf
-        """Until when a request or its answer was known, or is expected, to be in transit."""
+        """The time until which a request or its answer was known, or is expected, to be in
+        transit."""
         self.taken_bytes = 0
         self.unanswered_bytes = 0
         """The size of the requests in flight. Once confirmed, they are the relay's and take no

@@ -45,7 +45,7 @@ class Load(NamedTuple):
     """What has occupied the stream since the last check."""
 
     received_bytes: int = 0
-    """On its connection, also for other streams."""
+    """The bytes received on the stream's connection, also for other streams."""
     was_paused: bool = False
     """It was not read for a while, as during a search."""
     is_waiting: bool = False

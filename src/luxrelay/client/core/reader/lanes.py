@@ -58,11 +58,11 @@ class Lane(HandledLane):
     moved_at: float = -math.inf
     """When the stream last brought its next message."""
     evicted_to: int = 0
-    """Up to here a stream has called it evicted, which a head does not say."""
+    """A stream has called the lane evicted up to this sequence, which a head does not say."""
     skipped_by: int | None = None
     """The relay that has left a hole in it without declaring a gap."""
     wait: tuple[float, int] | None = None
-    """Since when a confirmation is awaited for its gaps, and up to which sequence."""
+    """Says since when a confirmation of the lane's gaps is awaited, and up to which sequence."""
     doubted_at: float | None = None
     """When its doubt was first asked for."""
     next_doubt_ms: int = 0

@@ -22,7 +22,7 @@ _ROW: Final = struct.Struct(f">{_KEY_BYTES}sQQQ")
 
 
 class Doubt(NamedTuple):
-    """Up to a sequence, a lane may have been signed again after a time."""
+    """Says that up to a sequence, a lane may have been signed again after a time."""
 
     seq: int
     date_ms: int
@@ -59,7 +59,7 @@ class HandledLane:
     name: NamespaceId
     parent: NamespaceId | None = None
     seq: int = 0
-    """Up to here everything is delivered, precedes the start, or was a gap."""
+    """Up to this sequence everything is delivered, precedes the start, or was a gap."""
     dated_seq: int = 0
     newest_ms: int = 0
     """Nothing up to `dated_seq` is dated later; 0 if no date is known."""

@@ -45,7 +45,7 @@ class StreamState:
     """The time up to which this stream's last progress event says that all was delivered. The
     table's may come from another relay."""
     waiting: dict[NamespaceId, int] = field(default_factory=dict)
-    """Up to where it has declared that it lacks the ends of lanes."""
+    """Maps each lane to the sequence up to which the relay has declared that it lacks its end."""
     drops_lanes: bool = False
     forgotten_ms: int = 0
     """`LaneTable.forgotten_ms` when it began."""

@@ -42,10 +42,10 @@ class RangeAnswer(NamedTuple):
     has_more: bool = False
     expired_to: int = 0
     deleted_to: int = 0
-    """Up to here it has deleted what it does not give, perhaps before its time."""
+    """Up to this sequence the relay has deleted what it does not give, perhaps before its time."""
     erased: SeqRanges = ()
     window_ms: int | None = None
-    """If it has no message of the lane: it would refuse one that is dated before this."""
+    """A relay that has no message of the lane would refuse one that is dated before this time."""
     expired_ms: int = 0
     """What has expired there is dated up to here; 0 if it does not say."""
     part: Message | None = None

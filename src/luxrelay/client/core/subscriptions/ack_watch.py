@@ -17,7 +17,7 @@ from luxrelay.client.values import Message
 from luxrelay.client.wire.events import Began
 
 _RETENTION_S: Final = 600.0
-"""Unless the relay names another."""
+"""The retention that is assumed unless the relay names another."""
 _OVERTAKEN_S: Final = 60.0
 """How long a message may stay unacknowledged without a warning while later ones are."""
 

@@ -117,7 +117,7 @@ class StreamFeed:
         """The relays that have not answered in this round of the search for open gaps."""
         self._checked_at = core.runtime.now()
         self._paused = -math.inf, -math.inf
-        """From when to when the stream was last not read."""
+        """The start and end of the last time in which the stream was not read."""
         self._received = self.searches = 0
         """The connection's bytes at the last check, and the steps that are waiting for a relay."""
         self.outage: Disconnection | None = None

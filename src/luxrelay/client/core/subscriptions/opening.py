@@ -32,7 +32,7 @@ from luxrelay.client.wire.events import Began
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError
 
 _TOPICS_PER_STREAM: Final = 64
-"""Unless the relay names another limit."""
+"""The most topics of one stream, unless the relay names another limit."""
 
 
 def lanes_max(core: ClientCore[ReadRelay]) -> int:

@@ -35,7 +35,7 @@ class Place:
     """The position of a subscription."""
 
     positions: dict[NamespaceId, int] = field(default_factory=OrderedDict)
-    """For each namespace or lane, the sequence up to which everything was delivered."""
+    """Maps each namespace or lane to the sequence up to which everything was delivered."""
     gaps: ToldGaps = field(default_factory=ToldGaps)
     """Reported gaps that may still be filled; they are read again after reconnecting."""
     _slot: dict[NamespaceId, tuple[int, list[ContentId]]] = field(default_factory=dict)
@@ -46,7 +46,8 @@ class Place:
     They let a relay detect sequences that were signed again after it lost its store.
     """
     since_ms: int = field(default=0, compare=False)
-    """After a start by ``last`` or ``since_ms``, where lanes without a position are read from."""
+    """After a start by ``last`` or ``since_ms``, lanes without a position are read from this
+    time."""
     complete_ms: int = field(default=0, compare=False)
     """All that the relay had stored by then was delivered, Unix milliseconds."""
     horizon_ms: int = field(default=0, compare=False)

@@ -39,7 +39,7 @@ class Subscribe:
     delivered again, with `Message.completes`, when its payload arrives.
     """
     displaced: bool = False
-    """Also yield `Displaced` when a delivered message loses its slot."""
+    """Whether to yield `Displaced` when a delivered message loses its slot."""
     payload_prefix: bytes = b""
     """Deliver only messages whose payload starts with these bytes, 256 at most.
 

@@ -34,7 +34,7 @@ class HeadClaim:
     """It takes the place of ``end`` later; replacing that at once would restart the wait."""
     newest_since: float
     behind_since: float
-    """Since when the lane has had a claim; the heads between those two are not kept."""
+    """The time since which the lane has had a claim; the heads between those two are not kept."""
     is_held: bool = False
     """The reader's own relay says that it has the message too."""
     reached_seq: int = 0
@@ -55,7 +55,7 @@ class WitnessAccount:
     unproven: int = 0
     ignored_until: float = -math.inf
     polled: dict[int, str] = field(default_factory=dict)
-    """At a relay that is polled, the cursor of each group of topics."""
+    """Maps each group of topics to its cursor at a relay that is polled."""
     listing: tuple[int, str] | None = (0, "")
     """There, the scope and the page at which an unfinished listing goes on."""
 

@@ -32,7 +32,8 @@ from luxrelay.client.wire.events import HeadsReported
 from luxrelay.errors import ClientRefusedError, ClientRemoteError, LuxRelayError
 
 _POLL_PERIODS: Final = 3
-"""Between two polls: as long as the 30 s for a relay that is behind allow by default."""
+"""The periods between two polls, as many as the 30 s for a relay that is behind allow by
+default."""
 _REPORTS_MAX: Final = 1024
 """Frames of one stream in one period."""
 _LISTED_MAX: Final = 1_000_000

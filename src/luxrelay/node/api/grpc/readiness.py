@@ -14,7 +14,7 @@ _REACHES: Final = re.compile(re.escape(REACHES) + "((?:[0-9a-f]{2}){1,64})")
 
 
 class ReadinessServicer(HealthServicer):  # type: ignore[misc]  # the library has no types
-    """Also answers ``Check`` for `READY`, `REFILLED`, `PEER` and `REACHES`, once these are set."""
+    """Answers ``Check`` for `READY`, `REFILLED`, `PEER` and `REACHES`, once these are set."""
 
     ready: Callable[[], bool] | None = None
     refilled: Callable[[], bool] | None = None

@@ -24,7 +24,7 @@ class SearchPage(Protocol):
 
     @property
     def messages(self) -> Sequence[StoreRow]:
-        """At most as many as requested."""
+        """The page's messages, at most as many as requested."""
         ...
 
     @property

@@ -45,7 +45,7 @@ class StreamSlot:
 
 
 class StreamSlots:
-    """At most ``slots_max`` streams, the oldest first."""
+    """Keeps at most ``slots_max`` streams, the oldest first."""
 
     def __init__(
         self, slots_max: int, anonymous_max: int, *, user_max: int = 1, hint: str = ""
@@ -62,7 +62,7 @@ class StreamSlots:
         self._per_user: Counter[bytes] = Counter()
         self._witnesses: OrderedDict[StreamSlot, None] = OrderedDict()
         self._witnesses_of: Counter[bytes | None] = Counter()
-        """By end user, and under None without a token."""
+        """Counts the witness sockets of each end user, and under None those without a token."""
         self.on_evicted: Callable[[], None] = lambda: None
         """Called when a stream loses its slot to a new one."""
         self.is_memory_full: Callable[[], bool] = lambda: False

@@ -40,7 +40,7 @@ from luxrelay.node.core.relay import Relay
 TOKEN_PROTOCOL: Final = "luxrelay.token."  # noqa: S105  a prefix; the token comes behind it
 """Browsers cannot set headers of a WebSocket: the token may come as a subprotocol."""
 TOPIC_PROTOCOL: Final = "luxrelay.topic."
-"""And so may the name of a topic, in base64url."""
+"""A subprotocol with this prefix carries the name of a topic, in base64url."""
 _HINTS: Final = {
     "Host": "add it to gateway.hosts",
     "Origin": "add it to gateway.cors_origins if its pages may call",

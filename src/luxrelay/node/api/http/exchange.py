@@ -49,7 +49,7 @@ class HttpRequest:
     """Parameters, parsed, with defaults."""
     body: bytes
     content_type: str
-    """Without parameters, lower case; empty without a body."""
+    """The media type without parameters, in lower case; empty without a body."""
     caller: Caller
     subprotocol: str = ""
     new_packs: bool = True
@@ -115,7 +115,7 @@ class Route:
 
     method: str
     path: str
-    """With names in braces, such as ``/v1/blobs/{commitment}``."""
+    """The path has its parameters in braces, as in ``/v1/blobs/{commitment}``."""
     scope: Scope
     by_topic: bool = False
     """Its handler passes the caller to `Relay`, which applies a token's topic limit. Any other

@@ -61,7 +61,7 @@ class JsonObject:
     ignored: ClassVar[tuple[str, ...]] = ()
     """Members that are allowed and not read."""
     members: ClassVar[Mapping[str, _Declared]]
-    """By their names in JSON."""
+    """Maps the members' names in JSON to their declarations."""
     required: ClassVar[frozenset[str]]
     names: ClassVar[frozenset[str]]
     """All that are allowed."""

@@ -24,7 +24,7 @@ class JsonType:
     decode: Callable[[Any, str], Any]
     """Takes a parsed value and where it is; returns the field's value or raises `GatewayError`."""
     schema: Mapping[str, Any] = field(default_factory=dict)
-    """For the OpenAPI document."""
+    """Describes the type in the OpenAPI document."""
 
     def then(self, convert: Callable[[Any], Any]) -> JsonType:
         """Return this type with its values converted."""

@@ -16,7 +16,7 @@ class ParameterForm:
     """A form of text in a path or query."""
 
     schema: Mapping[str, Any]
-    """As JSON Schema."""
+    """Describes the parameter as JSON Schema."""
     parse: Callable[[str], Any]
     """Text to value; raises ValueError with what was expected."""
 

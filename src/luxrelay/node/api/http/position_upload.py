@@ -20,7 +20,7 @@ from luxrelay.node.core.relay import Relay
 from luxrelay.node.core.subscriptions.budget import Owner, PositionReservation
 
 _EXCESS: Final = 8
-"""So many times the positions that are kept may be sent."""
+"""A client may send this many times the positions that are kept."""
 
 
 class PositionUpload:

@@ -122,7 +122,7 @@ class NewMessages(RequestBody):
     """The body of ``POST /v1/messages``, which publishes messages."""
 
     messages: object = json_field(unchecked(type="array", items=ref("PublishItem"), minItems=1))
-    """For `batch_of_json`."""
+    """The messages stay unchecked here, since `batch_of_json` parses them."""
 
     @classmethod
     def check_names(cls, value: Any, where: str) -> None:
@@ -304,4 +304,4 @@ BODY_SCHEMAS: Final = {
         for each in (NewPolicy, NewFollowed, NewToken, NewBan, NewBlock, GroupName, GroupReset)
     },
 }
-"""By the names that routes refer to."""
+"""Maps the names that routes refer to, to their schemas."""

@@ -43,7 +43,7 @@ from luxrelay.node.net.scopes import ReadyReport
 DELAYED_PER_ADDRESS_MAX: Final = 16
 """The most delayed connections of an address that is over budget; further ones get 429."""
 DELAYED_MAX: Final = 256
-"""The same for all addresses."""
+"""The most delayed connections of all addresses together."""
 SPARE_DESCRIPTORS: Final = 4
 """Connections evicted when descriptors have run out; other listeners want some too."""
 

@@ -52,7 +52,7 @@ from luxrelay.node.core.subscriptions.values import Event, MessageEvent, singly
 from luxrelay.node.store import StoredMessage
 
 _ROW_BYTES: Final = 200
-"""About what the objects of one expanded record take."""
+"""The approximate bytes that the objects of one expanded record take."""
 
 
 class _HttpSink(Sink):

@@ -44,7 +44,8 @@ RECEIVE_BYTES: Final = 64 * 1024
 PARSED_BYTES: Final = 8 * 1024
 """Bytes received and parsed at once: the loop does nothing else meanwhile."""
 PAYLOAD_BYTES: Final = 256 * 1024
-"""The same inside the payload of one frame, where no further frames can hide."""
+"""Bytes received and parsed at once inside one frame's payload, where no further frames can
+hide."""
 FRAME_BYTES_MIN: Final = 6
 """Bytes of the smallest frame from a client: two and a mask."""
 FRAGMENTS_MAX: Final = 4096

@@ -26,7 +26,7 @@ from luxrelay.node.core.membership import TopicLimits
 
 BRANCHES_MAX: Final = 8
 SEPARATOR: Final = b"\x00"
-"""Between rosters in a frame or a file; JSON has no such byte."""
+"""Separates rosters in a frame or a file; JSON has no such byte."""
 
 
 @dataclass(frozen=True)

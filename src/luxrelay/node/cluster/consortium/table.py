@@ -24,7 +24,7 @@ ABSENT_S: Final = 30.0
 """How long a member may have no link before health warns; a restart takes less."""
 BEHIND_S: Final = 60.0
 _SCAN_S: Final = 10.0
-"""Between two calls of ``limited_topics``, which visits every lane."""
+"""The pause between two calls of ``limited_topics``, which visits every lane."""
 SELF: Final = "self"
 _LINKED: Final = frozenset({SELF, State.LIVE, State.COMPARING})
 _LABELS: Final = ("member", "peer")
@@ -47,7 +47,8 @@ class MemberRow:
     """This relay has that member's messages that are dated earlier, or knows of their loss. For a
     relay of the cluster it covers that relay's messages. None while that is unknown."""
     delivered_until_ms: int | None = None
-    """The same in the other direction, by that relay's word."""
+    """That relay says that it has this firm's messages that are dated earlier, or knows of their
+    loss."""
 
 
 @dataclass(slots=True)

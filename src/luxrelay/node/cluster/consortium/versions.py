@@ -44,7 +44,8 @@ log = field_log(logging.getLogger("luxrelay._cluster.consortium.versions"))
 BRANCHES: Final = "/lux/relay/roster/1.1.0"
 """A frame has the limits that its sender confirms, and every branch."""
 LOOK_S: Final = 1.0
-"""Between two looks at the configured file, and between two frames that a peer may send."""
+"""The pause between two looks at the configured file, and between two frames that a peer may
+send."""
 HANDOVER_S: Final = 1.0
 """The longest that a new version waits to be saved, and to be sent to the relays it removes."""
 LEAVING_S: Final = 5.0

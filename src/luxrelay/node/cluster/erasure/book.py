@@ -108,7 +108,7 @@ class BookState(NamedTuple):
     length: int = 0
     """The number of positions in the book, including those whose line has stopped counting."""
     digest: int = 0
-    """The same at two relays if they obey the same orders."""
+    """This digest is equal at two relays if they obey the same orders."""
     checkpoint: bytes = b""
     ignored: IgnoredLines | None = None
     withdrawn: int = 0

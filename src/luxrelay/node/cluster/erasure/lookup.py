@@ -26,9 +26,10 @@ class OrderLookup:
         self._records = records
         self._lock = threading.Lock()
         self._positions: dict[bytes, list[int]] = {}
-        """In the book, by `name_of`."""
+        """Maps the `name_of` of orders to their positions in the book."""
         self._listed: dict[bytes, list[tuple[int, array[int]]]] = {}
-        """By lane: the position of each order for a record key, and the sequences that it lists."""
+        """Maps each lane to the position of each order for a record key, and the sequences that it
+        lists."""
         self._indexed = 0
 
     def find(self, query: OrderQuery) -> list[bytes]:

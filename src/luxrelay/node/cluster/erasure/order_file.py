@@ -31,7 +31,7 @@ class FileLines(NamedTuple):
     """The lines of the file of erasure orders, and the condition of its end."""
 
     lines: list[bytes]
-    """With the empty ones, so that each has its number."""
+    """The file's lines include the empty ones, so that each has its number."""
     is_torn: bool = False
     """An unreadable last line without an end follows, as after a crash."""
     is_plain: bool = True

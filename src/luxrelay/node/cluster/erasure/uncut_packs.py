@@ -13,7 +13,7 @@ from luxrelay.node.core.commit.batch import Commit
 from luxrelay.node.store import RelayStore
 
 PACKS_MAX: Final = 10_000
-"""Beyond these, a restart finds the others."""
+"""The most packs that are listed; a restart finds the others."""
 
 
 class UncutPacks:

@@ -48,7 +48,7 @@ class WorkKind(Enum):
     OFFER = auto()
     RETRY = auto()
     COMPARE = auto()
-    """Also the displaced messages."""
+    """Compares the stores, and also their displaced messages."""
 
 
 class PeerBacklog:
@@ -81,7 +81,7 @@ class PeerBacklog:
         self.attached = False
         """Whether a stream takes from it."""
         self.pieces_from = math.inf
-        """From when on large payloads are kept with their commits, to be sent in pieces."""
+        """From this time on large payloads are kept with their commits, to be sent in pieces."""
         self.takes_new_packs = False
         """What the peer has announced; only for a partner does that count."""
         self.withheld_packs = 0

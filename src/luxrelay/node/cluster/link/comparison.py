@@ -17,8 +17,8 @@ _PARTS: Final = 4
 _LISTED: Final = 64
 """A range of so few messages is listed, not divided."""
 _DENSE: Final = 16
-"""So is one that lacks one of so many messages in each part, as when the peer lacks a whole topic.
-Smaller ranges would differ too, and each costs a round trip."""
+"""A range is also listed if it lacks one of this many messages in each part, as when the peer lacks
+a whole topic. Smaller ranges would differ too, and each costs a round trip."""
 
 _Rows = Sequence[tuple[NamespaceId, bytes]]
 

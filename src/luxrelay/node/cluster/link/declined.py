@@ -21,7 +21,8 @@ MEMBER_PACKS_MAX: Final = 64
 REPORTED_S: Final = 30.0
 """How long a refusal is reported if the partner sends the message again every few seconds."""
 FINAL_REPORTED_S: Final = 3600.0
-"""The same if it does so only after either relay has restarted."""
+"""How long a refusal is reported if the partner sends the message again only after a restart of
+either relay."""
 
 
 class RefusalCause(StrEnum):
@@ -35,7 +36,7 @@ class RefusalCause(StrEnum):
     CLOCK = "clock"
     PAYLOAD = "payload"
     ERASED = "erased"
-    """Only relays of 0.9.0 give it."""
+    """Only relays of 0.9.0 give this cause."""
     FULL = "full"
     DISK = "disk"
     OTHER = "other"

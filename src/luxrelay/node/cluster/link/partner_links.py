@@ -29,7 +29,7 @@ from luxrelay.node.net.peer_streams import Obstacle, OutboundStream
 CONNECT_S: Final = 2.0
 """How long the start of a relay with an intact store waits for its partners."""
 DOUBT_S: Final = 60.0
-"""For how long one partner's missed messages mark the history after another has sent all its own.
+"""Says how long one partner's missed messages mark the history after another has sent all its own.
 Either of the two may be lying."""
 _LOOK_S: Final = 0.05
 

@@ -30,7 +30,7 @@ class Selection:
     fetches: bool = False
     """Whether it fetches the payloads that are left out of a frame."""
     within: Callable[[str], bool] | None = field(default=None, compare=False)
-    """For a partner, whether a topic is shared; it gets no other, whatever it asks for."""
+    """Says whether a topic is shared with a partner, which gets no other, whatever it asks for."""
     _index: PatternIndex[bool] = field(init=False, compare=False, default_factory=PatternIndex)
 
     def __post_init__(self) -> None:

@@ -105,7 +105,8 @@ class LinkTable:
         self.inbound = {PeerId(each): InboundLink() for each in sorted(listed) if each != own}
         """The inbound link from each other relay of the cluster."""
         self.partners: dict[PeerId, InboundLink] = {}
-        """Apart, because no part may wait for a partner or rely on one; replaced whole."""
+        """Partners' links are kept apart, because no part may wait for a partner or rely on one;
+        replaced whole."""
         self.backlogs: dict[PeerId, PeerBacklog] = {}
         """The backlog of each peer that has subscribed; replaced whole, so that readers need no
         lock."""

@@ -39,7 +39,7 @@ class StatedTerms:
     refused: Mapping[RefusalCause, str] = field(default_factory=dict)
     """Why it does not take messages of the partner's firm, each cause with a topic."""
     packs: Mapping[str, bool] = field(default_factory=dict)
-    """For each sample, whether other firms may pack unasked. A relay of 0.9.0 states nothing."""
+    """Maps each sample to whether other firms may pack unasked. A relay of 0.9.0 states nothing."""
 
     def encode(self) -> bytes:
         """Return the frame."""

@@ -60,7 +60,7 @@ class Kind(IntEnum):
     """Topic, header, blob and sidecar of each message → a `Disposition` for each, or none if all
     are settled. A partly erased pack has no blob, and its excerpt in the sidecar's field."""
     HISTORY = 6
-    """The same, for messages that a comparison has found."""
+    """Carries messages that a comparison has found, in the form of `LIVE`."""
     COMPARE = 7
     """The key after which a range begins, its last key, its `digest` → one byte, 1 if equal,
     then the receiver's number of messages there, as u32."""

@@ -112,9 +112,9 @@ class _Collection:
             places,
         )
         self.submitted: PublishRequest | None = None
-        """Once it is stored."""
+        """The request, once it is stored."""
         self.batch = Batch()
-        """Once it is committed, the stored messages."""
+        """The stored messages, once the request is committed."""
         self.published: Sequence[PublishReceipt] = ()
         self.positions: list[int] | None = None
         """Where each stored message is in the request; None if all are stored."""

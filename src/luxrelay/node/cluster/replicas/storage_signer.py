@@ -54,7 +54,7 @@ GRACE_S: Final = 0.5
 ASKS_MAX: Final = 1024
 """Requests of all peers that are being answered; a further one is answered as missing at once."""
 UNNAMED_ASKS_MAX: Final = 32
-"""The same for one peer that the configuration does not name."""
+"""The most requests that are being answered for one peer that the configuration does not name."""
 _THREADS: Final = 4
 _SHARED_IDS_MAX: Final = 64
 """Requests about so few messages share a thread hop, and so a sync."""

@@ -20,7 +20,7 @@ class Scope(Enum):
     """A permission of a token."""
 
     NOTHING = ""
-    """For calls that everybody may make."""
+    """The scope of calls that everybody may make."""
     READ = "read"
     PUBLISH = "publish"
     ADMIN = "admin"

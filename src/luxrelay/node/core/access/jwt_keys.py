@@ -64,7 +64,7 @@ class KeySet:
     """The parsed keys of one file."""
 
     keys: dict[str, list[Key]]
-    """By key id."""
+    """Maps each key id to its keys."""
     digests: frozenset[bytes] = field(repr=False)
     skipped: tuple[str, ...]
     """A sentence for each entry that is not used."""

@@ -65,7 +65,7 @@ class Revocation(NamedTuple):
 
 
 RevokedUsers = Mapping[str, Revocation]
-"""By `user_id`."""
+"""Maps the `user_id` of each revoked user to its revocation."""
 
 
 def user_id(name: str) -> str:

@@ -44,7 +44,8 @@ _LIMIT_FIELDS: Final = {
     "read_topics": 3,
     "read_topic_prefixes": 3,
 }
-"""In the order of `TopicLimit.of`, each with the version of the file that brought it."""
+"""Maps the fields, in the order of `TopicLimit.of`, to the version of the file that brought
+each."""
 _DAY_MS: Final = 86_400_000
 _RATE_MAX: Final = 2**40
 

@@ -45,7 +45,7 @@ class TopicLimit:
     read_names: tuple[str, ...] = ()
     read_prefixes: tuple[str, ...] = ()
     read_namespaces: frozenset[NamespaceId] = frozenset()
-    """As ``namespaces``, for the topics that may only be read."""
+    """The ids of the topics that may only be read."""
 
     @classmethod
     def of(

@@ -277,7 +277,7 @@ class Checked:
     began_ns: int | None = None
     """When its validation began, Unix nanoseconds; None unless it is traced."""
     parts: list[int] = field(default_factory=list)
-    """For each row, the number of the batch from which it was `joined`, from 1; else empty."""
+    """Has for each row the number of the batch from which it was `joined`, from 1; else empty."""
 
     @classmethod
     def joined(cls, parts: Sequence[Checked]) -> Checked:

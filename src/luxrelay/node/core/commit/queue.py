@@ -50,7 +50,7 @@ class _Pending:
     slow: list[PublishRequest] = field(default_factory=list)
     """They need a thread of their own."""
     checked: list[PublishRequest] = field(default_factory=list)
-    """In the order of the publication's receipts."""
+    """The checked requests, in the order of the publication's receipts."""
     publication: Publication | None = None
 
 
@@ -85,7 +85,7 @@ class CommitQueue:
         self._scheduler = CommitScheduler(limits, load, slow_at_once, self._start, self._finish)
         self._thread = OwnThread()
         self._refusing = WorkerPool(_REFUSING_THREADS, _REFUSING_MAX, work.meter)
-        """Apart from ``work``, whose threads may be waiting for the disk."""
+        """Refusals have a pool apart from ``work``, whose threads may be waiting for the disk."""
 
     # 1. On the loop: the request waits for its batch.
 

@@ -30,7 +30,7 @@ class Signed(NamedTuple):
     """A relay's answer to the receipt requests of a commit."""
 
     held: bytes
-    """For each receipt request, 1 if all its messages are synced."""
+    """Has a byte for each receipt request, which is 1 if all its messages are synced."""
     signatures: Sequence[bytes]
     """One for each tree."""
 

@@ -28,7 +28,7 @@ class _RequestCopies:
     accepted: int = 0
     """One bit for each message."""
     unfinished: int = 0
-    """Under way or cancelled; each may have stored any message."""
+    """Counts the copies that are under way or cancelled; each may have stored any message."""
 
     def finish(self, receipts: Receipts) -> Receipts:
         self.unfinished -= 1

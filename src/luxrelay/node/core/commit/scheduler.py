@@ -25,9 +25,10 @@ from luxrelay.node.core.limits.load import PublishLoad
 OPERATOR_BYTES: Final = 64 * 1024
 """A batch takes small requests with the operator's tokens until it has this much of them."""
 USER_BYTES: Final = 16 * 1024
-"""The same for all end users together, so that the operator never waits long for them."""
+"""A batch takes at most this much from all end users together, so that the operator never waits
+long for them."""
 LARGE_BYTES: Final = 128 * 1024
-"""The same for large requests."""
+"""A batch takes large requests until it has this much of them."""
 LARGE_AT_ONCE: Final = 2
 """Batches of the operator's large requests: one is verified while the other waits for the disk."""
 OPERATOR_REQUESTS_MAX: Final = 4096
@@ -37,7 +38,7 @@ _USERS_PART: Final = 4
 """A line of end users holds this many times fewer bytes."""
 _WAITING: Final = attrgetter("waiting")
 _LOOK_S: Final = 0.1
-"""Between two looks at requests that wait for a `ReplicaWindow`."""
+"""The pause between two looks at requests that wait for a `ReplicaWindow`."""
 
 
 class RequestKind(IntEnum):

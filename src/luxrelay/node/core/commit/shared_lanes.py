@@ -35,7 +35,8 @@ CONTESTED_MS: Final = 3000
 _HAND_OVER_MS: Final = 2000
 """How long after a contest a client waits for peers to get its earlier messages."""
 _ABSENT_MS: Final = 1500
-"""After so long without a request a process has given up; a turn is not held open longer either."""
+"""After this long without a request a process has given up; a turn is not held open longer
+either."""
 _LANES_MAX: Final = 1024
 _WAITERS_MAX: Final = 256
 _MAY_STOP: Final = frozenset({Code.TIMESTAMP_INVALID, Code.BLOB_TOO_LARGE, Code.RATE_LIMITED})

@@ -90,7 +90,7 @@ class Fitness:
     ready: bool = True
     """Whether it passes its health check."""
     troubles: Mapping[str, bool] = field(default_factory=dict)
-    """By name: True while it is observed, False in its quiet period."""
+    """Maps each trouble's name to True while it is observed, False in its quiet period."""
     impaired: Mapping[Service, Impairment] = field(default_factory=dict)
     problems: Sequence[Problem] = field(default=(), compare=False)
     """Troubles and warnings for an operator, the failing ones first."""
@@ -129,7 +129,7 @@ class _Course:
     problem: Problem
     quiet_s: float
     since: float = math.inf
-    """Since when it is observed without a break."""
+    """The time since which the trouble is observed without a break."""
     seen_at: float = -math.inf
     ended_at: float = -math.inf
     counts: bool = False

@@ -133,7 +133,8 @@ RULES: Final = {
     "behind-peers": Rule("it is behind its peers", lagging=Effect.REPORTED),
     UNKNOWN: Rule("it cannot tell whether a period is complete", quiet_s=0.0, also_warning=True),
 }
-"""By the name of the check. Of two troubles with one effect, the earlier is given as the reason."""
+"""Maps the name of each check to its rule. Of two troubles with one effect, the earlier is given as
+the reason."""
 
 _OTHER: Final = Rule("", quiet_s=0.0)
 

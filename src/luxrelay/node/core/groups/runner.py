@@ -156,7 +156,8 @@ class GroupRunner:
         self.saver = Saver(file, self._waiting, self._to_save, self._on_saved)
         self._store_id, self._erasures_seen = saved.store_id, parts.store.eraser.changes
         self._unchecked_since: int | None = saved.checked_ms
-        """Since when notices may be missing, Unix milliseconds; None after the comparison."""
+        """The time since which notices may be missing, Unix milliseconds; None after the
+        comparison."""
         self._search = self._is_searching = False
         self._store_lock = trio.Lock()
         self._deferred: list[Sequence[CommitNotice]] = []
@@ -217,7 +218,7 @@ class GroupRunner:
             role=role,
         )
         self.unattended_since_ms = 0
-        """Since when it has a due job and no member anywhere."""
+        """The time since which the group has a due job and no member anywhere."""
         self.attended_ms = saved.attended_ms or parts.clock_ms()
         """When it last had a member at any relay."""
         self._attended_saved_ms = saved.attended_ms

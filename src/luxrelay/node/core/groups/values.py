@@ -151,13 +151,13 @@ class JobStatus:
 
     header: MsgHeader
     age_ms: int
-    """Since it was published."""
+    """The time since the job was published."""
     attempts: int = 0
     """Deliveries that have failed."""
     holder: str | None = None
     """The name of the member that has it, empty if that has none; None while the job waits."""
     held_ms: int = 0
-    """Since that member got it."""
+    """The time since its member got the job."""
     record: int | None = None
     """Its index, if it is a record of the pack that has the header."""
 
@@ -181,7 +181,7 @@ class GroupActivity:
     """What only a group's coordinator knows; `GroupStatus` explains the fields."""
 
     members: int
-    """At all relays."""
+    """Counts the members at all relays."""
     unacknowledged: int
     totals: Totals
     duplicates: int
@@ -232,7 +232,8 @@ class GroupStatus:
     coordinator: str = ""
     """The id of the relay that hands out its jobs; empty while none does, and at a lone relay."""
     at_coordinator: GroupActivity | None = None
-    """If that is another relay. The counters are this relay's, so that metrics can be summed."""
+    """The activity at the coordinator, if that is another relay. The counters are this relay's, so
+    that metrics can be summed."""
     delayed: int = 0
     """The part of ``lag`` that waits for a delay, a retry or another job; see `JobCensus`."""
     running: int = 0
@@ -434,7 +435,7 @@ class WaitingRow(NamedTuple):
     content_id: ContentId = ContentId(b"")
     due_ms: int = 0
     since_ms: int = 0
-    """From when its age counts; 0 if it has none."""
+    """The time from which the job's age counts; 0 if it has none."""
     attempts: int = 0
     suspect: bool = False
     reason: str = ""
@@ -601,7 +602,7 @@ class FinishedMessage(NamedTuple):
     seq: int
     content_id: ContentId
     job_id: JobId | None = None
-    """If it has run for an id."""
+    """The id for which the message has run, if any."""
     records: RecordIds | None = None
     """Only records of this pack have run, for these ids; the message itself may be unfinished."""
 

@@ -53,7 +53,7 @@ class Found:
     """A page of a search."""
 
     messages: list[StoredMessage]
-    """In the order of the index."""
+    """The messages, in the order of the index."""
     has_more: bool
     """Whether the search continues at ``next_cursor``."""
     next_cursor: bytes

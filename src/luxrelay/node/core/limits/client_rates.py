@@ -44,7 +44,7 @@ class Rates:
         self._meter = meter
         self._limiters: dict[tuple[float, float], RateLimiter] = {}
         self._operators: dict[str, OperatorAccount] = {}
-        """By the names of their payers."""
+        """Maps the names of the operators' payers to their accounts."""
         self.refusals = RefusalLog()
         """Logs why callers were refused, over HTTP and gRPC."""
 

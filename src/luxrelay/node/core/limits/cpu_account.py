@@ -58,7 +58,7 @@ class CpuAccount:
             await trio.sleep(min(wait_s, _RETRY_S))
 
     async def _charge_in_turn(self, meter: SharedMeter, cost_us: float) -> None:
-        """If all raced for the end of the debt, one of a user's connections could always lose."""
+        """Charge in turn, since one of a user's connections could always lose a race for it."""
         meter.note_delayed()
         queue, turn = _QUEUES.setdefault((meter, self._payer.name), deque()), trio.Event()
         queue.append(turn)

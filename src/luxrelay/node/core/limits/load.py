@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Final
 
 _MEMORY_S: Final = 30.0
-"""For how long a refusal counts, and the time constant of the time spent on commits."""
+"""Says how long a refusal counts, and the time constant of the time spent on commits."""
 _BUSY_SHARE: Final = 0.4
 
 

@@ -36,7 +36,8 @@ COPIES: Final = 3
 READ_COST_BYTES: Final = COPIES * MAX_BLOB_BYTES
 """What a small read reserves, because even the smallest page may have the largest message."""
 FREE_BYTES: Final = 16 * 1024
-"""So little is not counted. It is part of the cost of a connection, and those have a limit."""
+"""Up to this much is not counted. It is part of the cost of a connection, and those have a
+limit."""
 PATIENCE_S: Final = 2.0
 WAIT_S: Final = 60.0
 """The longest wait for room."""
@@ -67,7 +68,7 @@ class _Pool:
         self.waiting: OrderedDict[str, OrderedDict[MemoryShare, tuple[int, trio.Event]]] = (
             OrderedDict()
         )
-        """For each caller in turn, its shares with what they want and what wakes them."""
+        """Maps each caller in turn to its shares with what they want and what wakes them."""
 
     def victim(self, since_max: float, spared: MemoryShare | None = None) -> MemoryShare | None:
         """Return the share to evict, among those that have held memory since a time or longer."""
@@ -203,7 +204,7 @@ class MemoryShare:
         self._is_small = False
         """The last thing that it has sent was too small to count."""
         self.enclosing = _ENCLOSING.get()
-        """For a stream of a multiplexed connection, the connection's share."""
+        """The connection's share, if this is that of a stream on a multiplexed connection."""
         self.caller = caller
         self.end = end
         self.held_bytes = 0

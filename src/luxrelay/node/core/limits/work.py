@@ -58,7 +58,7 @@ class WorkerPool:
     async def read[Result](
         self, call: Callable[[], Result], size_bytes: int = READ_COST_BYTES
     ) -> Result:
-        """Like `run`, for a call that takes up to ``size_bytes`` to prepare a reader's answer."""
+        """Do as `run` does, for a call that takes up to ``size_bytes`` for a reader's answer."""
         if self.memory is None:
             return await self.run(call)
         limiter, waiting_max = self._queue()
@@ -88,7 +88,7 @@ class WorkerPool:
         return self._strangers, max(1, self._waiting_max // 2)
 
     async def wait_and_run[Result](self, call: Callable[[], Result]) -> Result:
-        """Like `run`, but never refused; for callers whose number has a limit of its own."""
+        """Do as `run` does, but never refuse; the callers' number has a limit of its own."""
         meter, payer, (limiter, _) = self.meter, PAYER.get(), self._queue()
 
         def charged() -> Result:

@@ -94,7 +94,7 @@ class ProviderChecks:
             for name in METHODS
             if callable(getattr(provider, name, None))
         }
-        """For each method that the provider has."""
+        """Maps each method that the provider has to its lookups."""
         self._methods = {name: Dated(getattr(provider, name)) for name in self.lookups}
         self.balances = DEFERRED if "holds" in self.lookups else None
         self.identities = DEFERRED if "has_name" in self.lookups else None

@@ -25,7 +25,7 @@ from luxrelay.node.core.resolved.values import (
 from luxrelay.node.net.addresses import peer_text
 
 _CLOSING_MS: Final = 48 * 3_600_000
-"""By then a daily job has closed the day of some moment, in any time zone."""
+"""Within this time a daily job has closed the day of some moment, in any time zone."""
 _RECORDS_WAIT_MS: Final = 2 * AHEAD_MS
 """A partner that is down delays a retirement for no longer."""
 _peer_text: Final = lru_cache(256)(peer_text)

@@ -34,7 +34,7 @@ EARLIER_MAX: Final = 8
 
 Followed = Sequence[NamespaceId] | TopicSelection
 Told = Mapping[str, int]
-"""For each member, when the last loss that a reader knows of was recorded."""
+"""Maps each member to when the last loss that a reader knows of was recorded."""
 
 
 class _Announced(NamedTuple):

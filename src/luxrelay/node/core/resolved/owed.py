@@ -69,7 +69,7 @@ class Debt(NamedTuple):
     losses: tuple[LostSpan, ...]
     behind: bool
     periods: Mapping[TopicCover, Sequence[Period]] = MappingProxyType({})
-    """For a topic with messages that the peer has refused for now, all dates that are owed."""
+    """Maps a topic with messages that the peer has refused for now to all dates that are owed."""
 
 
 class _Part:

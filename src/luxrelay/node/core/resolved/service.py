@@ -112,7 +112,7 @@ class ResolvedTime:
         if follows_a_lost_store:  # its messages may be dated ahead of now
             book.table = book.table._replace(vouches_from_ms=now_ms + AHEAD_MS)
         self._through_at: Mapping[bytes, float] = {}
-        """For each open link with marks, when it last had no backlog."""
+        """Maps each open link with marks to when it last had no backlog."""
         self.exchange = MarkExchange(book, membership, own, self._arrivals, clock_ms)
         self.crosses = self.exchange.crosses
         self._divided: Sequence[str] = ()

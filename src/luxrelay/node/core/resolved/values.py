@@ -96,8 +96,8 @@ class SourceRow(NamedTuple):
     unknown: bool = False
     """The time cannot advance, because a relay on the way sends no marks."""
     passed: Mapping[TopicCover, tuple[Period, ...]] = _EMPTY
-    """For a held topic, later periods that lack nothing. A refused message of 10:00 holds its topic
-    at 10:00, and the period from 10:01 to 10:02 can still close."""
+    """Maps a held topic to the later periods that lack nothing. A refused message of 10:00 holds
+    its topic at 10:00, and the period from 10:01 to 10:02 can still close."""
 
     @property
     def floor_ms(self) -> int:
@@ -239,7 +239,7 @@ class Pause(NamedTuple):
     until_ms: int = 0
     """0 while the source is retired."""
     learned_ms: int = 0
-    """By this relay's clock. All earlier messages of the source had arrived here by then."""
+    """All earlier messages of the source had arrived here by this time, by this relay's clock."""
     resumed_ms: int = 0
     """The end of the pause before this one, which a row may have yet to pass."""
 
@@ -273,7 +273,7 @@ class MarkPosition(NamedTuple):
     floors: Mapping[MarkSource, int]
     """The `SourceRow.floor_ms` of each row that the sender may move."""
     forwards: bool = False
-    """To a relay of the cluster that the roster leaves out: the receiver passes the answered
+    """Tells a relay of the cluster that the roster leaves out that the receiver passes the answered
     messages on to every member, or reports them as undelivered."""
 
 
@@ -300,15 +300,15 @@ class Mark(NamedTuple):
     pauses: Mapping[MarkSource, Pause] = _EMPTY
     """An open pause is stated only once the receiver has answered all messages of its source."""
     terms: SharingTerms | None = None
-    """To a partner: the terms up to which the losses include all that has stopped crossing."""
+    """Tells a partner the terms up to which the losses include all that has stopped crossing."""
     cluster_terms: Mapping[str, PeerTerms] | None = None
-    """In a cluster, by member. None on a stream means that they have not changed."""
+    """Tells the cluster each member's terms. None on a stream means that they have not changed."""
     undelivered: Mapping[MarkSource, tuple[LostSpan, ...]] = _EMPTY
-    """In a cluster, the recent part of `ResolvedTable.undelivered`."""
+    """Tells the cluster the recent part of `ResolvedTable.undelivered`."""
     running: Mapping[MarkSource, int] = _EMPTY
     """See `ResolvedTable.running`."""
     records_ms: int = 0
-    """In a cluster, when the sender's records begin."""
+    """Tells the cluster when the sender's records begin."""
 
 
 class ResolvedTable(NamedTuple):
@@ -327,7 +327,8 @@ class ResolvedTable(NamedTuple):
     cursors: Mapping[str, MarkCursor]
     losses: Mapping[MarkSource, tuple[LostSpan, ...]]
     carried: Mapping[TopicCover, int]
-    """Since when the relay has carried each topic and pattern; 0 for all the time."""
+    """Maps each topic and pattern to the time since which the relay has carried it; 0 for all the
+    time."""
     shared: Mapping[MarkSource, tuple[Sharing, ...]]
     """Each member's intervals, the oldest first. A removed member's stay until they age out."""
     peer_shares: Mapping[str, tuple[str, ...]] = _EMPTY
@@ -343,16 +344,20 @@ class ResolvedTable(NamedTuple):
     peer_terms: Mapping[str, Mapping[str, PeerTerms]] = _EMPTY
     """The terms of each peer of the cluster that has stated them."""
     deliveries: Mapping[str, PartnerProgress] = _EMPTY
-    """By the peer id of a partner's relay, or of a peer that `MarkPosition.forwards`."""
+    """The progress of each partner's relay, and of each peer that `MarkPosition.forwards`, by peer
+    id."""
     undelivered: Mapping[MarkSource, tuple[LostSpan, ...]] = _EMPTY
-    """For each member, this firm's messages that it lacked when their topics stopped crossing."""
+    """Maps each member to this firm's messages that it lacked when their topics stopped
+    crossing."""
     vouches_from_ms: int = 0
-    """If later than ``since_ms``: a former store of this relay may have had earlier messages."""
+    """If this is later than ``since_ms``, a former store of this relay may have had earlier
+    messages."""
     settled_ms: int = 0
     """The end of the last interval in ``shared`` from the table's first format. Its loss was
     reported at once, so waiting for the member now would reopen closed periods."""
     headers_only: Mapping[TopicCover, int] = _EMPTY
-    """Until when the relay has kept only the headers of each topic; `MAX_U64` if it still does."""
+    """Maps each topic to the time until which the relay has kept only its headers; `MAX_U64` if it
+    still does."""
     running: Mapping[MarkSource, int] = _EMPTY
     """A member's time without its relays that have retired or have never started, if it has any.
     It closes no period, but shows that the member is not silent. It is not saved."""

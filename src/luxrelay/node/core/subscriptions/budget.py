@@ -20,7 +20,8 @@ from luxrelay.node.core.limits.refusals import busy_refusal
 FREE: Final = 64
 """A subscription with so few positions is not counted; the limits on streams bound those."""
 TRUSTED_FREE: Final = 4096
-"""The same with an operator's token, so that large subscriptions never hold up ordinary ones."""
+"""With an operator's token, this many positions are not counted, so that large subscriptions never
+hold up ordinary ones."""
 TURN_S: Final = 30.0
 """How long an untrusted subscription keeps its room while others wait for it."""
 WAIT_S: Final = 300.0
@@ -83,7 +84,7 @@ class PositionBudget:
             self._reservations[reservation], reservation.since = None, trio.current_time()
 
     async def wait_and_set(self, reservation: PositionReservation, count: int) -> None:
-        """Like `set`, after a wait for room; an owner's reservations wait in line."""
+        """Do as `set` does, after a wait for room; an owner's reservations wait in line."""
         if self._make_room(reservation, count, waiting=False):
             with trio.move_on_after(WAIT_S):
                 async with self._queues.setdefault(reservation.owner, trio.Lock()):

@@ -28,7 +28,8 @@ from luxrelay.node.store.displaced.rows import Displacement
 READ_MAX: Final = 128
 """Slots read at once."""
 _SPREAD_MS: Final = 10_000
-"""For a contest to reach the other relays, and for a sender's clock to be ahead of theirs."""
+"""This allows time for a contest to reach the other relays, and for a sender's clock to be ahead of
+theirs."""
 
 
 class Contested(NamedTuple):

@@ -21,7 +21,7 @@ from luxrelay.node.store.horizons import KnownLoss
 INTERVAL_S: Final = 0.25, 10.0
 """The shortest and longest interval between checks of the horizon while messages flow."""
 IDLE_INTERVAL_S: Final = 1.0, 8 * 3600.0
-"""The same for a subscriber to which nothing is sent."""
+"""The shortest and longest interval between checks of the horizon while nothing is sent."""
 _ROUNDING_MS_MAX: Final = 60_000
 
 
@@ -34,7 +34,7 @@ class StartTimes(NamedTuple):
     expired_ms: int
     """Messages that are dated up to this have expired before the subscription."""
     positions_max: int
-    """Not a time: how many positions the relay takes in a request."""
+    """The most positions that the relay takes in a request."""
     losses: Sequence[EarlierLoss] = ()
 
 

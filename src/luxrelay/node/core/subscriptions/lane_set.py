@@ -227,7 +227,7 @@ class LaneSet:
             self.queue(lane, read.from_ms)
 
     def postpone(self, turns: Sequence[Reads]) -> None:
-        """Like `put_back`, for whole topics; they keep their turn."""
+        """Put whole topics back as `put_back` does; they keep their turn."""
         for turn in reversed(turns):
             self.put_back(turn.reads)
             self.backlog.serve_first(self.cursors[turn.reads[0].namespace_id].parent)

@@ -36,7 +36,7 @@ Heads = Mapping[NamespaceId, LaneHead]
 
 
 class HeadsDifference(NamedTuple):
-    """Between a copy of a table's rows and the heads that the store listed after that."""
+    """The difference between a copy of a table's rows and the heads that the store listed later."""
 
     before: Heads
     changed: Sequence[tuple[NamespaceId, LaneHead]]

@@ -68,7 +68,7 @@ class LiveBatch:
         self.events = events
         """One for each lane."""
         self.other_parents = {event.parent for event in events} - {topic}
-        """Not empty if the topic is itself a lane."""
+        """This set is not empty if the topic is itself a lane."""
         messages = [message for event in events for message in event.chunk.messages]
         self.messages = len(messages)
         self.records = sum([event.chunk.records for event in events])

@@ -18,7 +18,8 @@ from luxrelay.node.store.reading.merge import LaneFrom, MergedPage
 READ_BYTES: Final = 1024 * 1024
 """Bytes of messages read for a subscriber at once; one message always fits."""
 READ_RECORDS: Final = 4096
-"""Likewise the records of packs, of which a compressed page could have a million."""
+"""The most records that are read for a subscriber at once, since a compressed page could have a
+million."""
 _ROWS_MIN: Final = 8
 """No further page is begun with room for fewer rows: it could split the candidates of a slot."""
 _SPARE_RANGES: Final = 1024

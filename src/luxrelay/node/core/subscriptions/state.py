@@ -132,7 +132,7 @@ class SubscriptionMachine:
         self.not_carried: frozenset[NamespaceId] = frozenset()
         """The namespaces that the relay does not host; the driver sets it before the first page."""
         self._missing_ends: dict[NamespaceId, tuple[int, int]] = {}
-        """For each lane, the unreported range at its end that only peers have."""
+        """Maps each lane to the unreported range at its end that only peers have."""
         self.replaying = False
         """Keeps `Live` back, because the driver has contested slots to send first."""
         self.searching = False

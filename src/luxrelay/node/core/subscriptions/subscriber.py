@@ -71,7 +71,8 @@ HEADS_AT_ONCE: Final = 2048
 _LANES_A_PAGE: Final = 24
 _PAGES_MAX: Final = 4
 _MESSAGE_BYTES: Final = 2048
-"""About what a message takes apart from its blob: its header, its objects and its encodings."""
+"""The approximate bytes that a message takes apart from its blob: its header, its objects and its
+encodings."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -650,7 +651,7 @@ class SubscriptionDriver:
         self._memory.hold(size_bytes)
 
     async def _read_messages[Result](self, read: Callable[[], Result]) -> Result:
-        """Like `_read`, with memory reserved for the messages until they are sent."""
+        """Read as `_read` does, with memory reserved for the messages until they are sent."""
         await self._account.charge(Price.TURN)
         await self._memory.reserve()
         return await self._shared.work.wait_and_run(read)

@@ -129,7 +129,8 @@ class TopicSubscriber(SubscriptionDriver):
         self._tables = SharedLanes({k: v.table for k, v in feeds.items()}, lanes=request.lanes)
         super().__init__(shared, request, sink, reservation, confined=confined, tables=self._tables)
         self._started = False
-        """Before that, the tables take the notices of messages in its place."""
+        """Until the subscriber has started, the tables take the notices of messages in its
+        place."""
 
     async def start(self, comparisons: SharedReads[None]) -> None:
         """Choose the first positions, and confirm the subscription."""

@@ -132,9 +132,9 @@ class ReadPage(NamedTuple):
     next_ms: int | None = None
     """Set if the lane has more: its next message is dated no earlier."""
     first_seq: int = 0
-    """In a merged read: the lowest served sequence above the position; 0 if unknown."""
+    """In a merged read, this is the lowest served sequence above the position; 0 if unknown."""
     expired_seq: int = 0
-    """In a merged read: the highest sequence that was skipped as expired."""
+    """In a merged read, this is the highest sequence that was skipped as expired."""
     released: Sequence[ReleasedRange] = ()
     """What was erased, and in a merged read what a queue has deleted, above the floor."""
 

@@ -31,7 +31,7 @@ from luxrelay.node.core.topics.selection import TopicSelection
 PAGE_LANES: Final = 1000
 """Lanes that one step of a listing looks at, and that are kept between two reports."""
 _SCANNED_MAX: Final = 256
-"""Up to so many changes of any topic, the store's log is cheaper than a listing."""
+"""Up to this many changes of any topic, the store's log is cheaper than a listing."""
 
 
 class HeadWatch:

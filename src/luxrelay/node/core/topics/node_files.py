@@ -14,7 +14,7 @@ from luxrelay.errors import PolicyError
 from luxrelay.sync.policy_exchange import ID_BYTES, NODES_MAX
 
 FILES_MAX: Final = 1_000_000
-"""For a billion messages."""
+"""This many files suffice for a billion messages."""
 _SUFFIX: Final = ".ids"
 _CACHED_MAX: Final = 64
 

@@ -9,7 +9,7 @@ class PackOffer(NamedTuple):
     unasked: bool = False
     """Senders may pack without being told to by their program."""
     within_burst: bool = False
-    """So may those that keep each pack within the bursts of their rates."""
+    """Senders may pack unasked if they keep each pack within the bursts of their rates."""
     format: int = 1
     compress: bool = False
     obstacle: str = ""

@@ -45,7 +45,7 @@ class ReplicationLag:
         self._lock = threading.Lock()
         self._began_ms = 0
         self._behind: dict[NamespaceId | None, tuple[int, int, str]] = {}
-        """Since when, when that was last seen, and why."""
+        """Maps each topic to since when it is behind, when that was last seen, and why."""
 
     def began(self) -> None:
         """Note that a catch-up begins."""

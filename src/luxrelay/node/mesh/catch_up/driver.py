@@ -39,9 +39,10 @@ from luxrelay.sync.transfer import LinkWindow
 log = field_log(logging.getLogger("luxrelay.node.catch_up"))
 
 PAUSE_FIRST_S: Final = 0.25
-"""Between two attempts at the start; it is short because publishers wait meanwhile."""
+"""The pause between two attempts at the start; it is short because publishers wait meanwhile."""
 ENDS_PAUSE_MS: Final = 60_000
-"""Between two reports of the lane ends that only peers have, so subscribers are not flooded."""
+"""The pause between two reports of the lane ends that only peers have, so subscribers are not
+flooded."""
 SPARED_TURNS: Final = 6
 """A sync peer with a slow link is asked in one of so many catch-ups, to spare that link."""
 BESIDE_BLOBS: Final = CatchUpConfig(few_blob_bytes=INLINE_BLOB_MAX)

@@ -20,7 +20,7 @@ from luxrelay.sync.report import (
 )
 
 PAUSE_MIN_S: Final = 0.1
-"""Between two catch-ups, however long one takes."""
+"""The pause between two catch-ups, however long one takes."""
 
 
 @dataclass(slots=True)

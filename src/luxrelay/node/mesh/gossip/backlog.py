@@ -16,7 +16,7 @@ from luxrelay.node.core.wakeup import LoopWakeup
 from luxrelay.node.mesh.gossip.pacing import AnnouncementPacer, PacedMessage
 
 TURN_S: Final = 0.1
-"""Between two turns; what fits in one shares envelopes."""
+"""The pause between two turns; what fits in one shares envelopes."""
 
 
 class AnnouncementBacklog:

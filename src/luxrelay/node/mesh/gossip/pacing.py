@@ -67,7 +67,8 @@ class AnnouncementPacer:
         if topic_bytes_per_s:
             self._bytes = Rate(UNLIMITED, topic_bytes_per_s, burst_bytes=BURST_BYTES)
         self._lanes: OrderedDict[NamespaceId, deque[tuple[PacedMessage, float]]] = OrderedDict()
-        """In the order of their turns, with the time at which each message was queued."""
+        """The lanes' messages with the times at which they were queued, in the order of the lanes'
+        turns."""
         self._count = self._size = 0
         self._dropped: set[NamespaceId] = set()
         self.reconfigure(limits)

@@ -15,7 +15,8 @@ from luxrelay.node.net.gossip_state import GossipState
 
 INTERVAL_S: Final = 1.0
 HURRIED_S: Final = 0.1
-"""Between two questions about a topic: usually, and while its publishers may have to wait."""
+"""The pause between two questions about a topic: usually, and while its publishers may have to
+wait."""
 EXPECTED_S: Final = 3600.0
 _TOPICS_MAX: Final = 4_096
 _PAUSE_MAX_S: Final = 8.0

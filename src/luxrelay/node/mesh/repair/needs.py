@@ -35,13 +35,14 @@ Topic = NamespaceId | None
 """None stands for all that the relay follows."""
 
 DELAY_S: Final = 0.3
-"""From a need to its comparison. The peer must first have our subscriptions, or what it gets in
-between would come neither way; and needs that arise together share a comparison."""
+"""The delay from a need to its comparison. The peer must first have our subscriptions, or what it
+gets in between would come neither way; and needs that arise together share a comparison."""
 STALL_S: Final = 2.0
 RUNNING_MAX: Final = 3
 """Comparisons with chosen peers at once, and as many with all others."""
 FAILURES_MAX: Final = 20
-"""About a minute of tries: after a burst all peers ask one relay, which serves a few at once."""
+"""This allows about a minute of tries: after a burst all peers ask one relay, which serves a few at
+once."""
 _PAUSE_S: Final = 0.25
 _PAUSE_MAX_S: Final = 4.0
 RESTS: Final = 4

@@ -32,7 +32,7 @@ NOTICES: Final = "/lux/relay/repair/1.0.0"
 TOPICS_MAX: Final = 64
 """Ids in a notice; one for more topics has none."""
 INTERVAL_S: Final = 1.0
-"""Between two notices to one peer."""
+"""The pause between two notices to one peer."""
 _STREAM_S: Final = 10.0
 _VERSION: Final = b"\x01"
 

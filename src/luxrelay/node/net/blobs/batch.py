@@ -24,7 +24,8 @@ from luxrelay.node.net.streams import RelayStream, encode_frame
 
 BATCH_BLOBS_MAX: Final = 128
 BATCH_BYTES_MAX: Final = c.MAX_BLOB_BYTES
-"""So a batch takes no more memory, and no more of a rate's burst, than one blob may."""
+"""With this limit a batch takes no more memory, and no more of a rate's burst, than one blob
+may."""
 _ENTRY: Final = Struct(f">{c.HASH_BYTES}sI")
 BATCH_REQUEST_BYTES_MAX: Final = BATCH_BLOBS_MAX * _ENTRY.size
 

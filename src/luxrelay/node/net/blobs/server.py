@@ -50,8 +50,8 @@ from luxrelay.sync.rpc.uplink import FEW_PEERS, BlobUplink
 PIECE_BYTES: Final = 16 * 1024
 """Bytes of a response that are written at a time: one second at 128 kbit/s."""
 NARROW_PIECE_BYTES: Final = 4 * 1024
-"""The same for a slow response, where each piece delays the connection's other frames and any peer
-that forwards the blob."""
+"""Bytes that are written at a time of a slow response, where each piece delays the connection's
+other frames and any peer that forwards the blob."""
 PIECES_BYTES_PER_S: Final = 16 * PIECE_BYTES
 """Above this rate, full pieces cause no delay and save CPU time."""
 END_STALLS: Final = 4

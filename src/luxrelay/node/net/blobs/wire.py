@@ -22,7 +22,8 @@ from luxrelay.errors import FrameError
 BLOB_RANGES: Final = "/lux/relay/blob/1.1.0"
 """The protocol of a stream with a question for a range and its answer as it comes."""
 BLOB_CUT_THROUGH: Final = "/lux/relay/blob/1.2.0"
-"""The same, and the answer may be of a blob that is still arriving at the answerer."""
+"""The protocol of `BLOB_RANGES`, where the answer may be of a blob that is still arriving at the
+answerer."""
 BLOB_BATCHES: Final = "/lux/relay/blobs/1.0.0"
 """The protocol of a stream with one question for many blobs (`batch.py`)."""
 CONFIRMATIONS: Final = "/lux/relay/stored/1.0.0"

@@ -55,7 +55,7 @@ class Duplex(Protocol):
     """The byte stream of a negotiation: a raw connection, a secure one, or a stream."""
 
     async def read(self, n: int | None = None) -> bytes:
-        """Up to ``n`` bytes, empty at the end."""
+        """Return up to ``n`` bytes, or none at the end."""
         ...
 
     async def write(self, data: bytes) -> None:

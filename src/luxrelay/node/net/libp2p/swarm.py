@@ -80,7 +80,7 @@ async def answers(muxed: IMuxedConn, seconds: float) -> bool:
 async def answers_behind(
     muxed: IMuxedConn, seconds: float, taken: Callable[[], tuple[int, int] | None]
 ) -> bool:
-    """Like `answers`, but keep waiting while data queued ahead of the ping is moving.
+    """Do as `answers` does, but keep waiting while data queued ahead of the ping is moving.
 
     A narrow link may need longer for its queued data than a silent peer is allowed.
 

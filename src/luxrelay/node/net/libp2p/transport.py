@@ -37,7 +37,8 @@ from luxrelay.node.net.send_window import FLOOR, NEAR_S, SocketSample, TcpSendWi
 
 READ_BYTES: Final = 65_536
 BULK_READ_BYTES: Final = 4 * READ_BYTES
-"""After a read that found enough. Each read costs two turns of the loop and a window update."""
+"""The size of a read after a read that found enough. Each read costs two turns of the loop and a
+window update."""
 READS_A_TURN: Final = 32
 """Reads from the buffer after which the loop gets a turn: a peer may send very short messages."""
 _UNSENT_MAX: Final = 256 * 1024
@@ -119,7 +120,7 @@ class RelayTcpStream(ReadWriteCloser):
         registry.open.add(self)
 
     async def read(self, n: int | None = None) -> bytes:
-        """Up to ``n`` bytes, or whatever is there; empty at the end. One task reads."""
+        """Return up to ``n`` bytes, or whatever is there; empty at the end. One task reads."""
         if n == 0:
             return b""
         if not self._buffer:

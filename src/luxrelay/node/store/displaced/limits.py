@@ -17,7 +17,8 @@ from luxrelay.bus import NamespaceId
 from luxrelay.node.store.displaced.rows import Displacement
 
 BYTES_MAX: Final = 1024 * 1024 * 1024
-"""Beside max_storage_bytes, or a tenth of that where it is less. Each start reads them all."""
+"""Displaced messages take this much beside max_storage_bytes, or a tenth of that if it is less.
+Each start reads them all."""
 MESSAGES_MAX: Final = 100_000
 """Each takes about 1 KiB of memory."""
 LOSSES_MAX: Final = 16_384

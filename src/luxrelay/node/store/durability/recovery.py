@@ -28,7 +28,8 @@ from luxrelay.node.store.rocks import Database
 RETRY_S: Final = 1.0
 """Time between two attempts."""
 RESERVE_RETRY_S: Final = 600.0
-"""The same for those that need the reserve: unless they free space, the next write fails again."""
+"""The time between two attempts that need the reserve: unless they free space, the next write fails
+again."""
 
 
 class Recovery:

@@ -18,9 +18,10 @@ from luxrelay.node.store.rocks import MIB, file_bytes
 
 RESERVE: Final = "luxrelay-reserve"
 OPENING_BYTES_MIN: Final = 4 * MIB
-"""For what an opening writes beside the log's rows."""
+"""This is room for what an opening writes beside the log's rows."""
 _SPARE_BYTES: Final = 3 * MIB
-"""For what the log gains between two calls of `Reserve.hold`, and what openings leave behind."""
+"""This is room for what the log gains between two calls of `Reserve.hold`, and what openings leave
+behind."""
 _BLOCK_BYTES: Final = 512
 """The unit of ``st_blocks``."""
 

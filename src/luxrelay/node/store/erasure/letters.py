@@ -30,7 +30,8 @@ _CHECKPOINT: Final = b"z"
 """Its row exists once the index is complete."""
 _BATCH_LETTERS: Final = 100
 _OF_0_4_0: Final = "slice-letters"
-"""The same without retries. Only a reader meets it: opening for writing drops it."""
+"""The checkpoint of 0.4.0's index, which had no retries. Only a reader meets it: opening for
+writing drops it."""
 
 _Letter = tuple[bytes, NamespaceId, bytes]
 """Message key, topic, and the beginning of the payload."""

@@ -37,7 +37,7 @@ class ErasedMessage(NamedTuple):
     """What the order applies to: this header, or the original of a dead letter or a retry."""
     named_parent: bytes
     rest: bytes | None = None
-    """If orders name only its records: see `Erasures.rest_of`."""
+    """The rest of a pack if orders name only its records; see `Erasures.rest_of`."""
     excerpt: bytes = b""
     """What it has now in place of its blob."""
     is_uncut: bool = False

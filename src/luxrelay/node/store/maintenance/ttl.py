@@ -32,7 +32,7 @@ _RECORD: Final = Struct(">Q?")
 """The longest TTL that a message may have from a configuration, and whether all have that one."""
 _TOPICS_KEY: Final = b"ttl-topics"
 _TOPIC: Final = Struct(">20sQ")
-"""The same TTL for a namespace that has its own; any number of them."""
+"""The longest TTL of a namespace that has its own; any number of these follow."""
 _RULES_KEY: Final = b"ttl-rules"
 """The rules are recorded in place of their topics, which come and go while the store is served."""
 

@@ -235,9 +235,9 @@ class TimeQuery:
     """
 
     from_time: int = 0
-    """Only timestamps from this one on, milliseconds; 0 for no bound."""
+    """Selects only timestamps from this one on, milliseconds; 0 for no bound."""
     to_time: int = 0
-    """Only timestamps up to this one, inclusive, milliseconds (P7); 0 for no bound."""
+    """Selects only timestamps up to this one, inclusive, milliseconds (P7); 0 for no bound."""
     limit: int = 0
     """Messages in the page; 0 for the default, more than the cap means the cap (P18)."""
     max_bytes: int = 0
@@ -265,9 +265,9 @@ class SenderQuery:
     sender: bytes
     """The sender's address, 20 bytes (`luxrelay.bus.sender_address`, P38)."""
     from_time: int = 0
-    """Only timestamps from this one on, milliseconds; 0 for no bound."""
+    """Selects only timestamps from this one on, milliseconds; 0 for no bound."""
     to_time: int = 0
-    """Only timestamps up to this one, inclusive, milliseconds (P7); 0 for no bound."""
+    """Selects only timestamps up to this one, inclusive, milliseconds (P7); 0 for no bound."""
     limit: int = 0
     """Messages in the page; 0 for the default, more than the cap means the cap (P18)."""
     max_bytes: int = 0
@@ -275,7 +275,7 @@ class SenderQuery:
     cursor: bytes = b""
     """``next_cursor`` of the page before; empty for the first."""
     descending: bool = False
-    """Not supported, because results are ordered by namespace and not by time."""
+    """This is not supported, because results are ordered by namespace and not by time."""
 
     def __post_init__(self) -> None:
         """Validate the fields."""

@@ -49,13 +49,13 @@ class NamespaceQuery:
     namespace_id: NamespaceId
     """The namespace, 20 bytes."""
     from_seq: int = 0
-    """Only sequences above this one (P20)."""
+    """Selects only sequences above this one (P20)."""
     to_seq: int = 0
-    """Only sequences up to this one, inclusive; 0 for no bound."""
+    """Selects only sequences up to this one, inclusive; 0 for no bound."""
     from_time: int = 0
-    """Only timestamps from this one on, milliseconds; 0 for no bound."""
+    """Selects only timestamps from this one on, milliseconds; 0 for no bound."""
     to_time: int = 0
-    """Only timestamps up to this one, inclusive, milliseconds (P7); 0 for no bound."""
+    """Selects only timestamps up to this one, inclusive, milliseconds (P7); 0 for no bound."""
     limit: int = 0
     """Messages in the page; 0 for the default, more than the cap means the cap (P18)."""
     max_bytes: int = 0
@@ -164,7 +164,8 @@ class PageScan:
     passed: int = 0
     """Highest sequence before it that is past its time and not yet deleted."""
     expired: int = 0
-    """The same, wherever it stands in the page."""
+    """The highest sequence that is past its time and not yet deleted, wherever it stands in the
+    page."""
     more: bool = False
     gaps: list[tuple[int, int]] = field(default_factory=list)
     """What is missing before the rows that were served."""

@@ -31,7 +31,7 @@ class TopicQuery:
 
     topic: NamespaceId
     before: bytes = b""
-    """Only messages below this order key; empty for no bound."""
+    """Selects only messages below this order key; empty for no bound."""
     limit: int = 0
     """Messages in the page; 0 for the default, more than the cap means the cap."""
     max_bytes: int = 0

@@ -36,7 +36,7 @@ _TIMES: Final = Struct(">QQ")
 _SUMS_VALUE: Final = Struct(">QQQ")
 _ROW_SEQS_MAX: Final = 128
 _READ_ROWS_MAX: Final = 4 * _ROW_SEQS_MAX
-"""For one question, in each generation."""
+"""The most rows that are read for one request, in each generation."""
 _GENERATIONS: Final = 8
 """That many full ones reach a limit."""
 
@@ -68,7 +68,7 @@ class Fingerprints:
     def __init__(self, database: Database, max_storage_bytes: int) -> None:
         self._database = database
         self.bytes_max = max_storage_bytes // 20, max_storage_bytes // 40
-        """For the firm's own lanes, and for partners'."""
+        """The limits for the firm's own lanes, and for those of partners."""
         self.generations: dict[_Generation, _Sums] = {}
         """Replaced with each change."""
         self.since_ms: int | None = None

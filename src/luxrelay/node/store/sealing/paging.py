@@ -14,7 +14,7 @@ from luxrelay.node.store.sealing.cutting import RunMessage, cut
 from luxrelay.node.store.sealing.table import RunKind
 
 _PAGE_RUNS: Final = 512
-"""About 100 kB in a seal, which cross a link of 64 kbit/s within `FETCH_S`."""
+"""This many runs take about 100 kB in a seal, which cross a link of 64 kbit/s within `FETCH_S`."""
 _PAGE_ERASED: Final = 1024
 _PAGE_ROWS: Final = 65_536
 """A page ends early once it has read this many rows in order to cut runs."""
@@ -57,7 +57,7 @@ class RunPage:
     floor_ms: int = 0
     """Messages dated before this time may have no run."""
     partners_floor_ms: int = 0
-    """The same for those that partners have brought."""
+    """Messages that partners have brought may have no run if they are dated before this time."""
     is_overflown: bool = False
     """Whether the topic has begun more runs on that day than it may."""
 

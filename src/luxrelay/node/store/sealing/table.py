@@ -37,14 +37,15 @@ from luxrelay.node.store.sealing.lookup import RangeIndex
 from luxrelay.node.store.slices import NEVER
 
 DAYS_KEPT: Final = 30
-"""Beside the present one; as long as the resolved time remembers its losses."""
+"""The days that are kept beside the present one, as long as the resolved time remembers its
+losses."""
 _RUNS, _DAYS, _FLOORS, _ERASURE_FLOORS = b"u", b"d", b"z", b"e"
 _DAY: Final = Struct(">BI")
 _VALUE: Final = Struct(">20sQQQQ32s")
 _PAUSE: Final = Struct(">QQ32sQ32s")
 _TIMES: Final = Struct(">QQ")
 _ROW_BYTES: Final = 128
-"""On the disk, where neighbouring keys share their beginning."""
+"""The size of a row on the disk, where neighbouring keys share their beginning."""
 _COUNT_BYTES: Final = 4
 _INDEXED_MIN: Final = 16
 """A series with fewer rows is read again for each question."""

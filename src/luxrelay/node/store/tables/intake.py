@@ -30,7 +30,8 @@ STORE_PERCENT: Final = 50
 """The room of all tables together, as a percentage of ``max_storage_bytes`` and on top of it."""
 _CHANGES_SHARE: Final = 1.25
 _DELETIONS_SHARE: Final = 1.5
-"""Up to it, a key that the table lacks can be deleted; its record may be on the way from a peer."""
+"""Up to this multiple of its room, a key that the table lacks can be deleted; its record may be on
+the way from a peer."""
 _REPLICATED_SHARE: Final = 2.0
 _CUTS_WHEN_FULL: Final = 4
 
@@ -63,8 +64,8 @@ class TableIntake:
     def __init__(self, tables: TopicTables) -> None:
         self._tables = tables
         self._sizes: Counter[NamespaceId | None] | None = None
-        """At least those of each account, and under None of all. They are counted again only when
-        a limit seems to be reached."""
+        """Upper bounds of the sizes of each account, and under None of all. They are counted again
+        only when a limit seems to be reached."""
 
     def put(self, messages: Sequence[IncomingMessage], now_ms: int, put: _Put) -> list[PutOutcome]:
         """Have ``put`` write messages to the log, unless their tables are full."""

@@ -60,7 +60,7 @@ class RepeatFinder:
         self._window_ms = window_ms
         self._oldest_ms = oldest_ms
         self._new: dict[int, dict[tuple[str, str], list[bytes]]] = defaultdict(dict)
-        """By the start of a window, and by key and id."""
+        """Maps the start of a window, and then a key and an id, to the orders of its new uses."""
 
     def add(self, entry: OpenEntry, records: Iterable[KeyedRecord]) -> None:
         """Note those of some records that have an id."""

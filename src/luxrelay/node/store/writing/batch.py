@@ -233,7 +233,7 @@ class PendingWrite:
         self._quota_free: dict[NamespaceId, int] = {}
         """Bytes by which an account may have grown once the batch is committed."""
         self._store_free = config.max_storage_bytes - ledger.counted_bytes
-        """The same for the store."""
+        """Bytes by which the store may have grown once the batch is committed."""
         self._slice: Slice | None = None
         """The slice of the last message."""
         self._held = 0

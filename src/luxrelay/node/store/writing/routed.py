@@ -179,7 +179,7 @@ class RoutedWrites:
         return _Room(min(most - own, 2 * most // 3), used)  # three quarters of that are half
 
     def _save(self) -> None:
-        """Without these rows a flood would be the relay's own after a restart."""
+        """Save the routes, without which a flood would count as the relay's own after a restart."""
         if not (lanes := self._quotas.rerouted):
             return
         batch = self._database.batch()

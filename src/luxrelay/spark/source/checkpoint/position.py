@@ -132,8 +132,9 @@ class Position:
     unconfirmed: tuple[Span, ...] = ()
     """The owed ranges that no relay has lacked; a relay that did not answer may still have them."""
     gone: Mapping[str, int] = field(default_factory=dict)
-    """Up to where some relays say that they have deleted a lane, above its last signed message.
-    Such a claim moves no lane; what the lane has not passed when it is dropped counts as lost."""
+    """Maps a lane to the sequence up to which some relays say that they have deleted it, above its
+    last signed message. Such a claim moves no lane; what the lane has not passed when it is dropped
+    counts as lost."""
     before: tuple[Span, ...] = ()
     """What was deleted above a lane's last sequence when its query, topic or relay was added, or
     what a claim in `gone` has of the time before the horizon."""
@@ -161,7 +162,8 @@ class Position:
     relays: Mapping[str, int] = field(default_factory=dict)
     """The listed relays, each with the date after which its deletions count."""
     since: Mapping[str, int] = field(default_factory=dict)
-    """The same date for each topic, pattern or `ALL` that was added to the selection."""
+    """Maps each topic, pattern or `ALL` that was added to the selection to the date after which
+    deletions count."""
     from_ms: int = 0
     forks: Mapping[str, int] = field(default_factory=dict)
     """Which further numbering of a lane a relay has, by ``<lane>:<relay>``."""

@@ -32,13 +32,14 @@ class StreamStatus:
     lost: int
     """Messages that were deleted unread since the query began, and records erased from packs."""
     resolved_ms: int | None
-    """With ``waitForResolved``, the time before which rows may be delivered."""
+    """With ``waitForResolved``, rows that are dated before this time may be delivered."""
     time_ms: int
     """When Spark began this trigger. It stands still while a micro-batch waits for a relay."""
     missed: tuple[int, int] | None = None
     """A period, in Unix milliseconds, in which messages may have been lost that `lost` omits."""
     disputed_losses: Mapping[str, int] = field(default_factory=dict)
-    """By relay, the unread messages that it reports as deleted, and that another never had."""
+    """Maps each relay to the unread messages that it reports as deleted, and that another never
+    had."""
 
 
 def stream_status(progress: object) -> StreamStatus | None:

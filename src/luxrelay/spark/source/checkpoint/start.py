@@ -28,7 +28,8 @@ class SavedStart(NamedTuple):
     excused: tuple[Span, ...] = ()
     """The ranges above it that are no part of the batch."""
     size: int = 0
-    """Only in a converted offset: the messages of a batch that began with the oldest ones."""
+    """Only a converted offset has this count of the messages of a batch that began with the oldest
+    ones."""
 
     @classmethod
     def parse(cls, offset: Mapping[str, int]) -> SavedStart | None:

@@ -41,11 +41,11 @@ class RelayFacts(NamedTuple):
     horizon_ms: int = 0
     """It stores and accepts no message of this date or an earlier one."""
     horizons: Mapping[bytes, int] = {}
-    """The same for each topic with a shorter retention."""
+    """Maps each topic with a shorter retention to its own horizon."""
     forgotten_ms: int = 0
     """The latest arrival in a lane that it has forgotten and cannot name."""
     unread_ms: int = 0
-    """As `forgotten_ms`, without the lanes that an archive's holds have covered."""
+    """Equals `forgotten_ms`, without the lanes that an archive's holds have covered."""
     store_since_ms: int = 0
     """When its store was made or last restored."""
 
@@ -60,7 +60,7 @@ class RelayFacts(NamedTuple):
 
     @property
     def blind_ms(self) -> int:
-        """Until when the relay may have had messages of which it now has no record."""
+        """The time until which the relay may have had messages of which it now has no record."""
         return max(self.forgotten_ms, self.store_since_ms)
 
 
@@ -73,28 +73,30 @@ class Facts:
     relays: Mapping[str, RelayFacts]
     """The listed relays that answer."""
     heads: Mapping[str, Mapping[str, Head]]
-    """By lane and relay, also those that no signature backs. A forgotten lane has an empty one."""
+    """The heads by lane and relay, also those that no signature backs. A forgotten lane has an
+    empty one."""
     reach: Mapping[str, Reach]
     """The messages that are known to exist."""
     topics: Mapping[str, str]
     """The topic of each lane in `heads`."""
     now_ms: int
     seen_ms: Mapping[str, int] = field(default_factory=dict)
-    """By relay, up to when the read has seen all of its lanes."""
+    """Maps each relay to up to when the read has seen all of its lanes."""
     names: Mapping[bytes, str] = field(default_factory=dict)
     """The known names of topics."""
     dates: Mapping[str, int] = field(default_factory=dict)
     """The newest timestamp of each lane in `reach`."""
     stated_firsts: Mapping[str, int] = field(default_factory=dict)
-    """By lane, the lowest sequence that a relay calls stored, even without showing it."""
+    """Maps each lane to the lowest sequence that a relay calls stored, even without showing it."""
     scope: AbstractSet[str] = frozenset()
     """The topics and lanes that the options name."""
     added: AbstractSet[str] = frozenset()
     """The lanes that are read for the first time because the query, topic or relay is new."""
     since: Mapping[str, int] = field(default_factory=dict)
-    """By topic, the date at which it was added to the query's selection."""
+    """Maps each topic to the date at which it was added to the query's selection."""
     repeats: Mapping[str, int] = field(default_factory=dict)
-    """By lane, up to which sequence stored messages are no newer than the position's horizon."""
+    """Maps each lane to up to which sequence stored messages are no newer than the position's
+    horizon."""
     denying: AbstractSet[str] = frozenset()
     """The relays whose token hides a topic that they have served."""
     is_narrowed: bool = False
@@ -185,16 +187,17 @@ class PageFindings:
     bare: list[Span] = field(default_factory=list)
     """Headers whose payloads no relay serves."""
     deleted: dict[str, list[Span]] = field(default_factory=dict)
-    """By relay: what its pages lack although it expects none of it. Pages outrank heads."""
+    """Maps each relay to what its pages lack although it expects none of it. Pages outrank
+    heads."""
     failed: AbstractSet[str] = frozenset()
     """The relays that have listed heads, and then failed to serve pages."""
     dates: dict[str, int] = field(default_factory=dict)
-    """By lane, the timestamp of the message after its newest hole."""
+    """Maps each lane to the timestamp of the message after its newest hole."""
     below_holes: dict[str, tuple[int, int]] = field(default_factory=dict)
-    """By lane, the sequence and timestamp of the message before its first hole."""
+    """Maps each lane to the sequence and timestamp of the message before its first hole."""
     bare_ms: dict[tuple[bytes, int], int] = field(default_factory=dict)
     """The timestamp of each header in `bare`, by lane and sequence."""
     cut: Sequence[CutPack] = ()
     """Those among `read`, and those of the added lanes that later batches take."""
     stripped: Sequence[Span] = ()
-    """In the added lanes, the headers for later batches whose payloads are deleted already."""
+    """The headers of the added lanes, for later batches, whose payloads are deleted already."""

@@ -70,9 +70,9 @@ class UncheckedRows:
     cut: Sequence[Span] = ()
     """The packs that were partly erased at their planning."""
     expiry_ms: Mapping[str, int] = field(default_factory=dict)
-    """By lane, from when its tasks needed no relay for it."""
+    """Maps each lane to from when its tasks needed no relay for it."""
     period: tuple[int, int] = (MAX_I64, 0)
-    """In which the messages have arrived."""
+    """The period in which the messages have arrived."""
 
     def only(self, spans: Sequence[Span]) -> UncheckedRows:
         """Return some of them."""

@@ -77,7 +77,7 @@ class RangeCase(NamedTuple):
     may_come: bool
     """A relay that lacks the range or is silent may still get it and serve it."""
     may_return: bool
-    """As `may_come`, but a relay that does not carry the topic now counts too."""
+    """Equals `may_come`, except that a relay that does not carry the topic now counts too."""
     may_be_in_flight: bool = False
     """It is so new that a relay which has not deleted it, or abstains, may yet acknowledge it."""
     is_quiet: bool = False

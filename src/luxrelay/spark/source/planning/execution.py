@@ -13,7 +13,7 @@ class Running(NamedTuple):
 
     batch: JudgedBatch
     since: float
-    """In monotonic seconds."""
+    """The time of the start, in monotonic seconds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,7 +24,7 @@ class StreamExecution:
     """
 
     first: frozenset[str] | None = None
-    """While a new query plans its first batch: the relays that were down at its start."""
+    """While a new query plans its first batch, this has the relays that were down at its start."""
     fixed: Survey | None = None
     """The heads at which a run under ``availableNow`` ends."""
     running: Running | None = None

@@ -20,7 +20,8 @@ from luxrelay.spark.source.relays.arrivals import Arrivals
 HEADERS_MAX: Final = 50_000
 """Headers that one planning reads for the count."""
 PACKS_AT_ONCE: Final = 2_000
-"""The same in lanes of packs, each of which a relay reads from its disk."""
+"""The most headers that one planning reads in lanes of packs, each of which a relay reads from its
+disk."""
 PACKS_MAX: Final = 500_000
 """Packs that are remembered; with as many, no further message is counted."""
 _FIRST_HEADERS: Final = 2_000

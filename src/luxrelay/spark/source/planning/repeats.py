@@ -33,7 +33,7 @@ from luxrelay.spark.source.relays.survey import Survey
 from luxrelay.spark.source.tasks.partitions import RelayPartition, read_partition
 
 IDS_MAX: Final = 50_000_000
-"""In memory, at 32 bytes each."""
+"""The most ids in memory, at 32 bytes each."""
 _COLUMNS: Final = pa.schema(
     {
         "id": pa.string(),

@@ -45,7 +45,7 @@ class ResolvedBound:
         self._asked_ms = self._warned_ms = 0
         self._losses: Sequence[PossibleLoss] = ()
         self.resolved_ms = 0
-        """As of the last `limit`."""
+        """The resolved time as of the last `limit`."""
 
     def is_due(self, now_ms: int) -> bool:
         """Return whether the time may have moved since the last `refresh`."""

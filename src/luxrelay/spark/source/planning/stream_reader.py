@@ -64,7 +64,7 @@ class _Proposed(NamedTuple):
 
     offset: Offsets
     position: Position
-    """Without the resting lanes."""
+    """The proposed position, without the resting lanes."""
     batch: JudgedBatch | None = None
     """The batch that ends there, if this run has planned it."""
 

@@ -65,7 +65,7 @@ class JudgedBatch(NamedTuple):
     """A micro-batch as the ledger has judged it."""
 
     start: Position
-    """With its restarts, and with the present options."""
+    """The batch's start, with its restarts and the present options."""
     step: Step
     facts: Facts
     survey: Survey

@@ -87,7 +87,7 @@ class Arrivals:
     cut: set[int] = field(default_factory=set)
     """Those of `whole` that have come as an excerpt."""
     stripped: set[int] = field(default_factory=set)
-    """In one relay's answer: the headers whose payloads it has had and deleted."""
+    """The headers in one relay's answer whose payloads it has had and deleted."""
     deleted: dict[str, list[Span]] = field(default_factory=dict)
     """The spans that each relay does not serve and no longer expects, or has deleted the payload
     of."""

@@ -65,7 +65,7 @@ class Contest:
     parent: bytes
     offers: dict[Content, Offer] = field(default_factory=dict)
     received: dict[str, dict[Content, int]] = field(default_factory=dict)
-    """For each relay, when it received each content."""
+    """Maps each relay to when it received each content."""
     expires_at: int = 0
 
     def note(self, relay: str, header: MsgHeader, message: WireMessage, *, whole: bool) -> None:
@@ -93,7 +93,8 @@ class Contests:
         self._contests: dict[tuple[Span, bytes], Contest] = {}
         self._winners: dict[str, dict[bytes, Contest]] = {}  # still to be fetched, by relay
         self.lost: dict[bytes, Span] = {}
-        """By namespace: the range in which a sender displaced more than any relay keeps."""
+        """Maps each namespace to the range in which a sender displaced more than any relay
+        keeps."""
         self._lost_until: dict[bytes, int] = {}
         self._lost_at: dict[bytes, dict[str, Span]] = {}
         self._verifier = Verifier(options) if len(options.relays) > 1 else None

@@ -19,7 +19,7 @@ from luxrelay.sync.rpc.frames import decode_pauses
 
 HEADERS_ONLY: Final = PageFlow(silence_s=10.0, blob_bytes=1)
 MARKS: Final = PageFlow(silence_s=10.0, blob_marks=True)
-"""Also shows which messages have their payloads."""
+"""This flow also shows which messages have their payloads."""
 _PAGES_MAX: Final = 10_000
 """Most empty pages that a relay may return in a search by time."""
 

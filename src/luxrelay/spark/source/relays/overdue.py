@@ -19,9 +19,10 @@ class OverdueLanes:
 
     def __init__(self) -> None:
         self._is_served: dict[tuple[bytes, int], bool] = {}
-        """By lane and date. A token with the scope ``admin`` is served expired messages."""
+        """Says for a lane and a date whether it is served. A token with the scope ``admin`` is
+        served expired messages."""
         self._oldest_ms: dict[bytes, int] = {}
-        """By topic, a date that no stored lane above the horizon precedes."""
+        """Maps each topic to a date that no stored lane above the horizon precedes."""
 
     @property
     def lanes(self) -> Collection[bytes]:

@@ -33,7 +33,7 @@ class Said(NamedTuple):
     question: PeriodQuestion
     answers: Answers
     peers: Mapping[str, str]
-    """For each listed address, the relay's peer id, if it is known."""
+    """Maps each listed address to the relay's peer id, if it is known."""
     faults: Faults
 
     def verdict(self, among: Collection[str] | None = None) -> PeriodVerdict:

@@ -28,7 +28,7 @@ from luxrelay.sync.heads import PeerHead
 AWAKE_MAX: Final = 500
 """With so few lanes a planning is cheap, and the offset stays readable."""
 _RESTING_PER_AWAKE: Final = 50
-"""So many resting lanes cost `RestingLanes.rest` less than an awake one costs a planning."""
+"""This many resting lanes cost `RestingLanes.rest` less than an awake one costs a planning."""
 
 _Heads = Mapping[str, Sequence[PeerHead]]
 _Listings = Mapping[str, Mapping[bytes, PeerHead]]

@@ -48,7 +48,7 @@ class Survey(NamedTuple):
     """The heads of all relays at one time, of the namespaces that are read."""
 
     reach: dict[str, Reach]
-    """Up to the newest messages, holes or not."""
+    """How far each lane goes, up to its newest messages, holes or not."""
     down: tuple[str, ...]
     parents: dict[str, str]
     """The parent of each namespace in ``reach``; the namespace itself if it is not a lane."""
@@ -56,7 +56,8 @@ class Survey(NamedTuple):
     topics: Mapping[bytes, str] = MappingProxyType({})
     """The known names, by id; also of topics that are not read."""
     unnamed: int = 0
-    """With patterns: topics with messages that are left out because no relay knows their name."""
+    """With patterns, this counts the topics with messages that are left out because no relay knows
+    their name."""
     tell_horizons: bool = False
     """Whether every relay that answered reports a horizon."""
     dates: Mapping[str, int] = MappingProxyType({})
@@ -66,7 +67,7 @@ class Survey(NamedTuple):
     doubted: Mapping[str, int] = MappingProxyType({})
     """The highest sequence that a relay states, in the namespaces where that is not believed."""
     versions: Mapping[str, int] = MappingProxyType({})
-    """For some relays, a number that changes whenever they have a new displaced message."""
+    """Maps some relays to a number that changes whenever they have a new displaced message."""
 
     def as_stated(self) -> Survey:
         """Return the survey with the unverified heads, for a report of what may be missing."""

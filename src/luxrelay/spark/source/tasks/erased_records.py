@@ -46,11 +46,11 @@ class ErasedRecords:
     is_strict: bool
     """An erased record is a loss, as an erased message is."""
     since_ms: Mapping[bytes, int]
-    """By lane: the plan accounts for the erased records of the packs that are dated up to here."""
+    """Maps each lane to a date; the plan accounts for the erased records of the packs up to it."""
     topics: Mapping[bytes, str]
     """Names by lane."""
     cut: Mapping[bytes, Sequence[CutPacks]] = field(default_factory=dict)
-    """By lane, ascending: what the plan accounts for of later packs."""
+    """Maps each lane to what the plan accounts for of later packs, ascending."""
     _packs: dict[bytes, _Pack] = field(default_factory=dict)
 
     def note(self, delivered: pa.RecordBatch) -> None:

@@ -79,7 +79,7 @@ class Window(NamedTuple):
 
     upto: int = 0
     since_ms: int = 0
-    """Up to that sequence, only those that are dated later."""
+    """Up to that sequence, only messages that are dated after this time are read."""
     until_ms: int = c.MAX_U64
     """None that is dated later."""
 

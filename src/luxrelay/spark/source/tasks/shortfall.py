@@ -123,7 +123,7 @@ class TaskShortfall:
 
     @property
     def _deleted_upto(self) -> int:
-        """Up to where every relay that shows the lane expects nothing more."""
+        """Return up to where every relay that shows the lane expects nothing more."""
         return min((x.contiguous_seq for x in self.heads.values() if head_seq(x)), default=0)
 
     def _spans(self, ranges: _Ranges) -> list[Span]:

@@ -25,7 +25,7 @@ from luxrelay.node.store import StoredMessage
 PAGE_BYTES_MAX: Final = 2 * 1024 * 1024
 """A page ends with the message that takes its decoded records beyond this."""
 _RECORD_BYTES: Final = 256
-"""About what a record takes in a page, apart from its payload and attributes."""
+"""The approximate bytes that a record takes in a page, apart from its payload and attributes."""
 
 
 def history_route(relay: Relay, bound_network: str) -> Route:

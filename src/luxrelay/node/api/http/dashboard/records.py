@@ -35,7 +35,8 @@ class ShownRecord(NamedTuple):
     payload: bytes | None
     """None if the relay lacks it, or if it is erased."""
     size_bytes: int = 0
-    """Above the length of ``payload`` if only its beginning is known."""
+    """The payload's whole size, which exceeds the length of ``payload`` if only its beginning is
+    known."""
     envelope: MessageEnvelope | None = None
     place: int | None = None
     """Its index in its pack."""

@@ -28,9 +28,9 @@ from luxrelay.node.core.access.topic_limit import TOPICS_MAX
 
 SUBPROTOCOL: Final = "luxrelay.v2"
 PARTS_OFFER: Final = "luxrelay.parts"
-"""Among the offered subprotocols, it asks for long messages in parts."""
+"""A client offers this subprotocol to ask for long messages in parts."""
 WITNESS_OFFER: Final = "luxrelay.witness"
-"""Among them, it marks a socket that only watches heads, and must not displace a subscriber."""
+"""This subprotocol marks a socket that only watches heads, and must not displace a subscriber."""
 CREDIT_BYTES: Final = 1024 * 1024
 """What a subscription starts with, unless its ``open`` says otherwise."""
 LANES_MAX: Final = 256
@@ -57,7 +57,7 @@ class LaneEntry(JsonObject):
 
     topic: str = json_field(TOPIC, "")
     namespace: NamespaceId | None = json_field(NAMESPACE_ID, None)
-    """In place of ``topic``, if the client withholds the name."""
+    """Names the topic by its id, if the client withholds the name."""
     lane: NamespaceId = json_field(NAMESPACE_ID)
     empty: bool = json_field(BOOLEAN, False)
     """A publish stores nothing unless the lane has no sequence yet."""

@@ -80,7 +80,7 @@ class Scheduler:
     ) -> None:
         self._writer = writer
         self._nursery: trio.Nursery | None = nursery
-        """Until the wait for the first pong has begun."""
+        """The nursery is kept only until the wait for the first pong has begun."""
         self._paced = True
         self._parts = parts
         self.window = SendWindow()

@@ -41,7 +41,7 @@ class _StreamEntry:
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     membership: Member | None = None
     upload: PositionUpload | None = None
-    """While it waits for more positions."""
+    """The positions received so far, while the stream waits for more."""
     is_starting: bool = False
     """It has a place of ``starting``."""
 

@@ -58,7 +58,7 @@ log = field_log(logging.getLogger("luxrelay.node.gateway"))
 
 TICK_S: Final = 0.25
 CHECK_S: Final = 1.0
-"""Between two checks of forwarded tokens, and of split groups."""
+"""The pause between two checks of forwarded tokens, and of split groups."""
 ACTIVITY_S: Final = 1.0
 JOIN_WAIT_S: Final = 1.5
 """How long a join waits for an agreement. It then goes on, and waits for jobs instead, because a

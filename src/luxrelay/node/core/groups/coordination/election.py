@@ -42,7 +42,8 @@ PAUSE_S: Final = 2.0
 ALONE_S: Final = 5.0
 """How long a relay without links waits for one, after its start or a pause."""
 RELINK_S: Final = 2.0
-"""The same after the loss of its last link, whose stream may only have been reset."""
+"""How long a relay waits for a link after the loss of its last link, whose stream may only have
+been reset."""
 IDLE_S: Final = 15.0
 """How long a candidacy outlasts its last member, whose jobs are reserved here and nowhere else."""
 IMPAIRED_S: Final = 3.0
@@ -93,7 +94,7 @@ class GroupRoute:
     path: tuple[bytes, ...] = ()
     """The relays after this one, up to the candidate; empty at the candidate."""
     agreed: bool = False
-    """Only for a candidacy that does not serve yet."""
+    """Whether the candidacy is agreed; this is set only while it does not serve yet."""
 
     @property
     def next_hop(self) -> bytes | None:

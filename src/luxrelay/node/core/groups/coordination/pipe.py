@@ -14,7 +14,8 @@ SILENT_S: Final = 3.5
 """A peer that sends no byte for this long is lost. Frames alone do not count, because on a slow
 link they wait behind other streams."""
 STALLED_S: Final = 15.0
-"""The same for this one stream, which may be left on a dead connection beside a new one."""
+"""A stream that is silent for this long is lost, since it may be left on a dead connection beside a
+new one."""
 _READ_BYTES: Final = 256 * 1024
 _BATCH_MAX: Final = 64
 

@@ -85,7 +85,8 @@ class Upstream:
         self._inboxes: dict[int, _Inbox] = {}
         self._vouched: dict[int, Caller] = {}
         self._departed: OrderedDict[int, float] = OrderedDict()
-        """Until when the tokens of members that have left are watched; the earliest first."""
+        """Maps each member that has left to the time until which its token is watched, the earliest
+        first."""
 
     def receive(self, frame: _Answer) -> None:
         """Take a frame for a member or a call, which may have ended meanwhile."""

@@ -113,9 +113,9 @@ class Dispatcher:
         self.lacking: dict[GroupJob, float | None] = {}
         """Those without a payload, with the time at which they will be reported."""
         self.dead: dict[GroupJob, None] = {}
-        """To be published as dead letters."""
+        """The jobs that wait to be published as dead letters."""
         self.expired: dict[GroupJob, None] = {}
-        """To be reported as lost."""
+        """The jobs that wait to be reported as lost."""
         self._first_expiry_ms = math.inf
         """No queued job expires earlier, so most dispatches need not look at each."""
         self.opening: dict[GroupJob, None] = {}

@@ -89,7 +89,7 @@ class OpenPacks:
         self._finish = finish
         self._epoch_ms = epoch_ms
         self._packs: dict[bytes, PackOfJobs] = {}
-        """By the bytes that their ids share with those of their records."""
+        """Finds the packs by the bytes that their ids share with those of their records."""
         self.waiting = JobQueue()
         """The open packs that have further records to make jobs of."""
         self.advanced: dict[PackOfJobs, None] = {}

@@ -155,7 +155,7 @@ class GroupJob(Lease):
 
     @property
     def since_ms(self) -> int:
-        """From when its age counts, Unix milliseconds."""
+        """The time from which the job's age counts, in Unix milliseconds."""
         return max(sent_ms(self.message), self.not_before_ms)
 
     @property
@@ -203,7 +203,7 @@ class PackOfJobs:
     jobs: dict[int, GroupJob] = field(default_factory=dict)
     runs: dict[GroupJob, None] = field(default_factory=dict)
     attempts: dict[int, int] = field(default_factory=dict)
-    """Like ``states``, of records that have no job."""
+    """Maps the index of each record that has no job to its attempts."""
     states: dict[int, SavedJob] = field(default_factory=dict)
     ids: dict[int, RecordId] = field(default_factory=dict)
     """The ids of the records that have a copy, or may have one, by index. `JobIds` changes this
@@ -489,7 +489,7 @@ class MemberRecord:
     failure: str = ""
     """The code of the store's error that ends its connection."""
     takes_records: bool = False
-    """Otherwise a pack is one job for it."""
+    """Whether each record of a pack is a job for this member; otherwise the whole pack is one."""
     chained: int = 0
     """How many records of one delivery may wait behind another of their key."""
     packs: RecentPacks[int] = field(default_factory=RecentPacks)

@@ -22,7 +22,7 @@ RETURN_WAIT_S: Final = 30.0
 ACKNOWLEDGED_S: Final = 30.0
 """How long the acknowledgement of an unknown job waits for the group to find its loss."""
 IDS_MAX: Final = 8192
-"""In each table; a further job counts as lost if it has expired."""
+"""The most ids in each table; a further job counts as lost if it has expired."""
 
 
 class ReturningMembers:

@@ -7,7 +7,7 @@ from luxrelay.node.core.groups.keys.parks import ORDER_BYTES
 from luxrelay.node.store import StoredMessage
 
 KEYS_MAX: Final = 65_536
-"""At least so many keys are remembered, those that have run last, and at most twice as many."""
+"""At least this many keys are remembered, those that have run last, and at most twice as many."""
 PROMPT_MS: Final = 1000
 """A message of a forgotten key is taken for late only if it took longer to arrive."""
 

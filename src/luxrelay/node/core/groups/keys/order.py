@@ -35,7 +35,7 @@ from luxrelay.node.core.groups.keys.rows import KeyRows
 from luxrelay.node.core.groups.values import KeyEntry, MessageKeys
 
 RECORD_KEY_BYTES: Final = 256
-"""About what a record with a key takes in memory."""
+"""The approximate bytes that a record with a key takes in memory."""
 NOTHING: Final = b""
 EVERYTHING: Final = b"\xff" * 9
 """The frontiers below and above all places."""

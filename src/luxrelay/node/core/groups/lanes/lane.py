@@ -41,11 +41,11 @@ class GroupLaneState:
     packs: Mapping[ContentId, SavedPack] = field(default_factory=lambda: _NONE)
     """What is left of the packs in such sequences."""
     only: dict[int, set[ContentId]] = field(default_factory=dict)
-    """For slots that were read and have gained contents since: only those new contents."""
+    """Maps each slot that has gained contents since it was read to those new contents."""
     contested: Mapping[ContentId, float] = field(default_factory=lambda: _NONE)
     """When contents of slots with several were finished. A comparison takes them for new."""
     current: GroupJob | None = None
-    """In an ordered group, the one job that the dispatcher has."""
+    """In an ordered group, this is the lane's one job that the dispatcher has."""
     last_read: tuple[int, int] = (0, 0)
     """The last slot that was read, and its oldest message's time in the order of delivery."""
     has_more: bool = False

@@ -31,11 +31,11 @@ class HeadsSurvey(NamedTuple):
     """A topic's heads, sorted by the action that each needs."""
 
     news: Sequence[NamespaceHead]
-    """To be passed to `GroupLaneTable.expire`."""
+    """The heads to pass to `GroupLaneTable.expire`."""
     idle: Sequence[NamespaceHead]
-    """To be passed to `GroupLaneTable.drop`."""
+    """The heads to pass to `GroupLaneTable.drop`."""
     contested: Sequence[NamespaceId]
-    """To be passed to `GroupLaneTable.forget_contested`."""
+    """The lanes to pass to `GroupLaneTable.forget_contested`."""
 
 
 class GroupLaneTable(dict[NamespaceId, GroupLaneState]):

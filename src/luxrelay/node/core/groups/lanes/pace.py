@@ -14,7 +14,7 @@ FULL_BYTES: Final = 6 * 1024 * 1024
 """With one more read, the messages with keys still fit in what `WaitingJobs` keeps in memory."""
 PAUSE_S: Final = 0.5
 RENEWING_RECORDS: Final = 1024
-"""So many finished records begin the pause again, unless a member has had nothing to do."""
+"""This many finished records begin the pause again, unless a member has had nothing to do."""
 
 
 class ReadPace:

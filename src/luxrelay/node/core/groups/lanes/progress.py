@@ -20,8 +20,8 @@ from luxrelay.node.store.ranges import spans
 RANGES_MAX: Final = 256
 """The most ranges in each of a lane's lists."""
 UNREAD_MAX: Final = 32_768
-"""The same for the unread ones. Joining them would repeat jobs, so a group moves them to disk long
-before, and only has to get through one step, or a failure of the disk."""
+"""The most ranges in a lane's list of unread ones. Joining them would repeat jobs, so a group moves
+them to disk long before, and only has to get through one step, or a failure of the disk."""
 
 
 @dataclass(slots=True)
@@ -34,7 +34,7 @@ class LaneProgress:
     namespace_id: NamespaceId
     checkpoint: Checkpoint = field(default_factory=Checkpoint)
     unread: SeqRanges = ()
-    """To be read again, before anything above the position."""
+    """These sequences are read again before anything above the position."""
     missing: SeqRanges = ()
     """Reported as missing. They are read again when a message arrives in them."""
     lost: SeqRanges = ()

@@ -26,13 +26,14 @@ class QueueRelease:
     def __init__(self, on_disk: Callable[[NamespaceId, int, int, int], list[int] | None]) -> None:
         self._on_disk = on_disk
         self._after: dict[NamespaceId, int] = {}
-        """For lanes with more than `ROWS_MAX` rows, where the next answer goes on."""
+        """Maps each lane with more than `ROWS_MAX` rows to where the next answer goes on."""
         self._lanes: dict[NamespaceId, tuple[SavedLane, int]] = {}
         """Each lane's state, and the time up to which it includes all arrivals."""
         self.settled_ms = 0
         """No peer has what is missing below a message that came before this time."""
         self.partners_ms: int | None = None
-        """The same for the partners; None if the topic crosses to none."""
+        """No partner has what is missing below a message that came before this time; None if the
+        topic crosses to none."""
 
     def saved(self, lanes: Mapping[NamespaceId, SavedLane], checked_ms: int) -> None:
         """Learn of durable states."""

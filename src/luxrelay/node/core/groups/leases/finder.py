@@ -25,7 +25,8 @@ from luxrelay.node.store import RelayStore, StoredMessage
 PROBES_MAX: Final = 64 * RECORDS_MAX
 """The most ids that one search asks the store for. An id that it lacks takes `RECORDS_MAX`."""
 VISITOR_PROBES_MAX: Final = 2 * RECORDS_MAX
-"""The same in the group of an end user, who could keep the relay busy with invented ids."""
+"""The most ids of one search in the group of an end user, who could keep the relay busy with
+invented ids."""
 
 
 class LeaseFinder:

@@ -28,7 +28,7 @@ from luxrelay.node.store import RelayStore
 from luxrelay.node.store.config import keep_letters
 
 RANGES_MAX: Final = 65_536
-"""Beyond so many, the oldest letters count as not retried."""
+"""Beyond this many ranges, the oldest letters count as not retried."""
 
 
 class RetriedLetters:
@@ -41,7 +41,7 @@ class RetriedLetters:
         """The sorted form of a value of ``runs``."""
         self._saving = trio.Lock()
         self._needed: dict[object, dict[NamespaceId, int]] = {}
-        """For each group with retries, the first sequence that it needs of each lane."""
+        """Maps each group with retries to the first sequence that it needs of each lane."""
 
     def keep(self, group: object, pending: Iterable[Retry]) -> None:
         """Have the store keep the letters of a group's pending retries, also past their expiry."""

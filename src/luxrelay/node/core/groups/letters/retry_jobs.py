@@ -36,7 +36,7 @@ class RetryJobs:
         self._retries = retries
         self._version = 0
         self._lines = defaultdict[bytes, list[tuple[bytes, ContentId]]](list)
-        """For each turn's key, a heap of the places and letters; some may have ended."""
+        """Maps each turn's key to a heap of the places and letters; some may have ended."""
         self._due: list[tuple[int, bytes, bytes]] = []
         """A heap of the times, places and keys at which a line is to be looked at."""
         self._loaded: dict[GroupJob, Retry] = {}

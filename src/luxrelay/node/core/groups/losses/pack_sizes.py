@@ -30,7 +30,7 @@ class PackSizes:
         self._sizes: dict[NamespaceId, dict[int, int]] = {}
         self._sums: dict[NamespaceId, Sequence[PackSum]] = {}
         self._count = 0
-        """At least the number of entries in ``_sizes``."""
+        """An upper bound of the number of entries in ``_sizes``."""
         self._unsaved: dict[NamespaceId, dict[int, int]] = {}
         self._unsaved_sums: dict[NamespaceId, Sequence[PackSum]] = {}
         self._noting = threading.Lock()

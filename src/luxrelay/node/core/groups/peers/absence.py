@@ -29,7 +29,7 @@ ASKING_S: Final = 30.0
 """A job that expires just before a catch-up fetches it is reported at the peer within this time."""
 AGAIN_S: Final = 5.0
 _MARGIN_MS: Final = 2000
-"""For the difference of the clocks, and for messages that were on their way."""
+"""This margin allows for the difference of the clocks, and for messages that were on their way."""
 
 
 class Absence:
@@ -43,7 +43,8 @@ class Absence:
         self._saved_ms = store._absence_ms(self._key)
         self._together_ms, self._is_apart = self._saved_ms or store._horizons.last_arrival_ms, True
         self._served_ms = self._saved_ms or store._horizons.opened_ms
-        """From then on it may have told readers that they are up to date, while it was apart."""
+        """From this time on the relay may have told readers that they are up to date, while it was
+        apart."""
         self._looked_at = self._until = self._ask_at = -math.inf
         self._since_ms = 0
         self._owed_since_ms = 0

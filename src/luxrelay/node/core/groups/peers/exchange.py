@@ -84,11 +84,11 @@ class LaneOffer(NamedTuple):
     ranges: SeqRanges
     """Finished by the sender; in an answer, those that the receiver wants contents of."""
     contents: Sequence[FinishedMessage] = ()
-    """In an answer, those of its ``deleted_jobs`` that a member runs."""
+    """An answer lists here those of its ``deleted_jobs`` that a member runs."""
     newest_ms: int = 0
     """None of the messages that it speaks of is dated later; 0 if the sender does not say."""
     deleted: Deleted | None = None
-    """Only in an answer."""
+    """This is set only in an answer."""
     deleted_jobs: SeqRanges = ()
     """They have left the sender's store unfinished; in an answer, those that the receiver has."""
     records: Sequence[FinishedMessage] = ()
@@ -104,21 +104,21 @@ class GroupOffer(NamedTuple):
     deleted: bool = False
     totals: Totals = Totals()
     failures: Sequence[JobFailure] = ()
-    """In an answer, those whose message has not arrived."""
+    """The jobs' failures; an answer has those whose message has not arrived."""
     running: int = 0
     attended_ms: int = 0
     losses: Sequence[LostJobs] = ()
     told: Sequence[LostJobs] = ()
     """Losses that a member has confirmed."""
     told_periods: Sequence[LostPeriod] = ()
-    """The same for the possible losses of partners."""
+    """The possible losses of partners that a member has confirmed."""
     parks: Sequence[Park] = ()
     repeats_ms: int = 0
     """See `GroupMachine.repeats_ms`."""
     holders: Sequence[str] = ()
     """The names of the members that may have leases; only in the last frames of a round."""
     retries: Sequence[Retry] = ()
-    """In an answer, the last of them, which says that all are saved."""
+    """The group's retries; an answer has the last of them, which says that all are saved."""
 
 
 class Frame(NamedTuple):

@@ -9,7 +9,7 @@ from luxrelay.node.core.groups.runner import GroupRunner
 from luxrelay.node.core.groups.values import Generation, GroupKey, GroupRecord, JobFailure, Slot
 
 WAITING_MAX: Final = 65_536
-"""Beyond so many, the peer gets all that the groups have."""
+"""Beyond this many waiting failures, the peer gets all that the groups have."""
 
 _Failures = dict[tuple[GroupKey, Generation, tuple[ContentId, bool, int | None]], JobFailure]
 _Call = Callable[[GroupOffer], Awaitable[Sequence[GroupOffer]]]

@@ -34,9 +34,9 @@ from luxrelay.node.net.streams import RelayStream, encode_frame, read_frame
 
 TIPS: Final = "/lux/relay/tips/1.0.0"
 LANES_MAX: Final = 16_384
-"""In one answer; those with the newest messages."""
+"""The most lanes in one answer; it has those with the newest messages."""
 QUESTIONS_MAX: Final = 1024
-"""For which a relay follows topics on one stream."""
+"""The most questions for which a relay follows topics on one stream."""
 _OK: Final = b"\1"
 _REFUSED: Final = b"\0"
 _TIP: Final = Struct(f">{NAMESPACE_BYTES}sQ")

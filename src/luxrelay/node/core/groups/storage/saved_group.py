@@ -50,7 +50,7 @@ class SavedGroup:
     attended_ms: int = 0
     """When it last had a member at any relay; 0 if the file does not say."""
     losses_told: Mapping[str, int] = field(default_factory=dict)
-    """Up to when its workers have heard of each partner's losses."""
+    """Maps each partner to the time up to which the workers have heard of its losses."""
     told_periods: Sequence[LostPeriod] = ()
     """The partners' losses that workers have confirmed; in an update, only the new ones."""
     reported: Sequence[LostJobs] = ()
@@ -64,11 +64,11 @@ class SavedGroup:
     pack_sizes: Mapping[NamespaceId, Mapping[int, int]] = field(default_factory=dict)
     """The records of unfinished packs, by sequence; in an update, only the new ones."""
     pack_sums: Mapping[NamespaceId, Sequence[PackSum]] = field(default_factory=dict)
-    """The same for ranges of further packs; in an update, only of lanes where they changed."""
+    """The records in ranges of further packs; an update has only the lanes where they changed."""
     parks: Sequence[Park] = ()
-    """In an update, only those that have changed."""
+    """The parked keys; an update has only those that have changed."""
     retries: Sequence[Retry] = ()
-    """In an update, only those that have changed."""
+    """The retries; an update has only those that have changed."""
     repeats_ms: int = 0
     is_delivering: bool = False
     """It hands out jobs, so this state may be behind."""

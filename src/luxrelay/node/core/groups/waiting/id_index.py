@@ -64,7 +64,7 @@ class IdIndex:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._segments: list[_Segment] = []
-        """By rising row numbers."""
+        """The segments, by rising row numbers."""
         self._factors = np.frombuffer(secrets.token_bytes(ID_KEY_BYTES), np.uint64) | np.uint64(1)
         """Secret, so that no sender can choose ids with the same bits. No answer depends on it."""
 

@@ -6,7 +6,8 @@ STORE_PART: Final = 4
 """The room is this part of ``store.max_storage_bytes``, on top of that limit. That is a topic's
 default quota, so one group has room for the ids of all plain messages that its topic can hold."""
 VISITORS_PART: Final = 64
-"""The same for the groups of end users, which must not take the room of the operator's."""
+"""The groups of end users get this part of ``store.max_storage_bytes``, since they must not take
+the room of the operator's."""
 ROOM_BYTES_MIN: Final = 16 * 1024 * 1024
 
 

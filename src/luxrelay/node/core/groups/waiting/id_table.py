@@ -141,7 +141,7 @@ class IdTable:
 
     @property
     def unindexed(self) -> int:
-        """At least the number of rows that `index` has yet to read."""
+        """An upper bound of the rows that `index` has yet to read."""
         return self.totals.last_row - self._indexed
 
     def index(self) -> None:

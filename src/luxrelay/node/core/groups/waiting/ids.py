@@ -96,7 +96,7 @@ class JobIds:
         self._unique: dict[bytes, tuple[PackOfJobs, int]] = {}
         self._finished = IdSet()
         self.unsaved = OrderedDict[int, FinishedIds]()
-        """By rising numbers."""
+        """The batches of finished ids that are not saved yet, by rising numbers."""
         self._numbers = count()
         self._unsaved_keys = 0
         self._has_saved = False

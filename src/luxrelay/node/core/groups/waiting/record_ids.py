@@ -10,7 +10,7 @@ from luxrelay.node.core.groups.waiting.ids import IdHasher
 from luxrelay.node.store import StoredMessage
 
 RECORD_ID_BYTES: Final = 512
-"""About what a group keeps in memory for each."""
+"""The approximate bytes that a group keeps in memory for the id of one record."""
 
 
 def most_ids(message: StoredMessage) -> int:
