@@ -76,7 +76,7 @@ class RelayInput:
     compare_payloads: bool = False
     patterns: Sequence[str] = ()
     network: str | None = None
-    """That of `ArchiveRules`."""
+    """The network's name, as in `ArchiveRules`."""
     members: Sequence[str] | None = None
     _surveyor: Surveyor = field(init=False)
     _closer: DayCloser = field(init=False)

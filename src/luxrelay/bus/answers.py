@@ -76,7 +76,8 @@ class Head:
     erased: tuple[tuple[int, int], ...] = field(default=(), compare=False)
     """The ranges of sequences that an operator has erased."""
     partly_erased: tuple[tuple[int, int], ...] = field(default=(), compare=False)
-    """Those of packs of which only some records were erased; the relay serves the others."""
+    """The sequences of packs of which only some records were erased; the relay serves the
+    others."""
     erasures: tuple[tuple[int, int, int], ...] = field(default=(), compare=False)
     """The first sequence, last sequence and time of each erasure, oldest first. Only the sync port
     reports them."""

@@ -70,7 +70,7 @@ class DeliverMessage:
     content: bytes
     """The segment; for an ephemeral message, the whole payload."""
     ephemeral: bool = False
-    """It was an ephemeral message."""
+    """Whether it was an ephemeral message."""
 
 
 @dataclass(slots=True)

@@ -53,7 +53,7 @@ class MessageReceived(ChannelEvent):
     sender_id: str
     """The sender id that the message claims."""
     ephemeral: bool = False
-    """It was sent with `send_ephemeral`."""
+    """Whether it was sent with `send_ephemeral`."""
 
 
 @dataclass(frozen=True, slots=True)

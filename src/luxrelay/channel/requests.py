@@ -56,7 +56,7 @@ class SegmentRequest:
     dispatched: bool
     """The transport has accepted it."""
     acknowledged: bool
-    """Another participant has it."""
+    """Whether another participant has the segment."""
 
 
 @dataclass(slots=True)

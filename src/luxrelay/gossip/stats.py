@@ -29,7 +29,7 @@ class Histogram:
 
     @classmethod
     def of(cls, bounds: tuple[float, ...]) -> Histogram:
-        """Return an empty one."""
+        """Return an empty histogram."""
         return cls(bounds, [0] * (len(bounds) + 1))
 
     def observe(self, value: float, times: int = 1) -> None:

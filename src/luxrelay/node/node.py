@@ -212,7 +212,7 @@ class Node:
         self._gossip: tuple[str, ...] = ()
         self._gateway: GatewayService | None = None
         self._groups: Groups | None = None
-        """Those of the gateway that has started last."""
+        """The consumer groups of the gateway that has started last."""
         self._observer: Observer | None = None
         self._faults = Faults(logger=logging.getLogger("luxrelay.node"))
         runs = {

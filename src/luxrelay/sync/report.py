@@ -115,7 +115,7 @@ class CatchUpReport:
     complete: bool
     """A peer answered, and no sequence is missing below the highest that we or a peer report."""
     cancelled: bool
-    """It was cancelled before it finished."""
+    """Whether the catch-up was cancelled before it finished."""
     rounds: int
     """Times the heads were listed."""
     namespaces: int

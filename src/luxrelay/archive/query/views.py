@@ -73,7 +73,7 @@ VIEWS_IN_SPARK: Final = {name: _in_spark(name) for name in _SELECTIONS}
 
 
 def in_delta_rs(name: str, steps: int) -> str:
-    """Return a view over ``_guarded``, for messages with up to so many attributes."""
+    """Return a view over ``_guarded``, for messages with up to a number of attributes."""
     digits = "encode(m.content_id, 'hex')"
     start = envelope_sql.hex_number(1, INDEX_BYTES, digits)
     selection = _SELECTIONS[name].format(

@@ -176,7 +176,7 @@ def _row_count(file: ds.ParquetFileFragment) -> int:
 
 
 def rows_that_fit(sizes: pa.Array, rows: int) -> int:
-    """Return ``rows``, halved until so many consecutive sizes never exceed `BATCH_BYTES`."""
+    """Return ``rows``, halved until a number of consecutive sizes never exceed `BATCH_BYTES`."""
     ends = pc.cumulative_sum(pa.concat_arrays([pa.array([0], sizes.type), sizes]))
     while rows > 1 and pc.max(pc.pairwise_diff(ends, min(rows, len(sizes)))).as_py() > BATCH_BYTES:
         rows //= 2

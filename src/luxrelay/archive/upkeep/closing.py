@@ -47,7 +47,7 @@ class _Statement(NamedTuple):
     survey: Survey
     at_ms: int
     forks: Mapping[str, int]
-    """Those of the survey."""
+    """The forks that the survey has found."""
 
 
 class DayCloser:

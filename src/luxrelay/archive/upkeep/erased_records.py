@@ -34,7 +34,7 @@ class NamedPack(NamedTuple):
 
     header: MsgHeader
     records: int
-    """Those that the orders erase."""
+    """Counts the records that the orders erase."""
     goes_whole: bool
     """No record is left, so its row is deleted like a message's."""
     takes_others: bool

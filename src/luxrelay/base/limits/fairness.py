@@ -143,7 +143,7 @@ def is_recent(from_timestamp: int, now_ms: int) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Grant:
-    """It is the call's turn."""
+    """Says that it is the call's turn."""
 
     call: int
     """The call's id."""

@@ -60,7 +60,7 @@ _NUMBERS: Final = 1 << 16
 _KEYS_AT_ONCE: Final = 256
 """The data keys whose numbers have the same first byte are derived together."""
 _CACHED_MAX: Final = 1024
-"""A decryptor keeps so many secrets, and so many blocks of data keys of 16 KiB each."""
+"""A decryptor keeps this many secrets, and as many blocks of data keys of 16 KiB each."""
 
 
 class Decrypted(NamedTuple):

@@ -142,7 +142,7 @@ class SendWindow:
         self._round_trip_s = min(self._round_trip_s, seconds)
 
     def expected_s(self, size_bytes: int) -> float | None:
-        """Return about how long so many bytes take; None if too few were measured to say."""
+        """Return about how long a number of bytes take; None if too few were measured to say."""
         if size_bytes <= 2 * _GROWTH * self.size_bytes:
             return size_bytes / self.size_bytes * _QUEUE_S
         sample_bytes, sample_s = self._sample

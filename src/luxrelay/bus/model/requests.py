@@ -28,7 +28,7 @@ BLOBS: Final = ("held", "later", "none")
 
 
 def positions_max(listed_max: int) -> int:
-    """Return how many positions a subscription keeps at a store that lists so many lanes."""
+    """Return how many positions a subscription keeps at a store that lists a number of lanes."""
     return max(PATTERN_LANES_MAX, listed_max)
 
 
@@ -73,7 +73,7 @@ class SubscribeRequest:
     """Whether to send, without ``handled``, both contents of a recent contest that a position has
     passed."""
     last: int = 0
-    """Start with so many of the newest messages, in each topic that is not in ``positions``."""
+    """Start with this many of the newest messages, in each topic that is not in ``positions``."""
     since_ms: int = 0
     """Start the lanes that are not in ``positions`` at this timestamp, Unix milliseconds."""
     resumed: bool = False

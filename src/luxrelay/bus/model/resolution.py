@@ -60,7 +60,7 @@ class Resolution:
     holders: tuple[Holder, ...] = ()
     """The sources that have not reached the end of the period, the furthest behind first."""
     losses: tuple[PossibleLoss, ...] = ()
-    """Those that overlap the period."""
+    """The possible losses that overlap the period."""
     expired: bool = False
     """Whether part of the period has since expired, or was evicted, at this relay."""
     known_since_ms: int = 0

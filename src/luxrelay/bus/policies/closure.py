@@ -40,7 +40,7 @@ _U16: Final = Struct(">H")
 
 
 def parts_for(entries: int) -> int:
-    """Return the number of parts of a closure with so many floors and ids."""
+    """Return the number of parts of a closure with a number of floors and ids."""
     return max(1, -(-entries // ENTRIES_MAX))
 
 

@@ -40,7 +40,7 @@ class OwnerPolicy:
     """The address that the reader was given."""
     newest: Version | None = None
     closures: tuple[Closing, ...] = ()
-    """Those that the present owner has signed. Each counts alone, since it only admits."""
+    """The closures that the present owner has signed. Each counts alone, since it only admits."""
     nodes: NodeCache = field(default_factory=NodeCache, compare=False)
 
     @property

@@ -16,7 +16,7 @@ from luxrelay.bus.policies.policy_chain import Document, PolicyChain
 
 _MARK_BYTES: Final = 18
 _NODE: Final = b"\xff\xff"
-"""No list has so many documents."""
+"""No list has this many documents."""
 DOCUMENTS_MAX: Final = 256
 PAGE_BYTES_MAX: Final = 512 * 1024
 PAGES_MAX: Final = 80

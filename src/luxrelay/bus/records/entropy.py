@@ -41,7 +41,7 @@ def stream_bits(stream: bytes) -> int:
 
 
 def read_distribution(data: bytes, at: int, symbols: int) -> Distribution:
-    """Return the distribution of at most so many symbols that is described at an offset."""
+    """Return the distribution of at most a number of symbols that is described at an offset."""
     bits = int.from_bytes(data[at : at + DESCRIPTION_BYTES_MAX], "little")
     accuracy = (bits & 15) + 5
     taken = 4

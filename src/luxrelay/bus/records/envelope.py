@@ -138,7 +138,7 @@ def _check_own(attributes: Mapping[str, str]) -> None:
 
 
 def _attribute_bytes(attributes: Mapping[str, str], before: int) -> bytes:
-    """Return how an envelope ends that has so many bytes before; raises `BusArgumentError`."""
+    """Return the end of an envelope, given the bytes before; raises `BusArgumentError`."""
     if (count := len(attributes)) > ATTRIBUTES_MAX:
         what = f"{count} attributes, of at most {ATTRIBUTES_MAX}"
         raise BusArgumentError(what, where="attributes", hint="move some into the payload")

@@ -33,7 +33,7 @@ _SINGLE_SEGMENT: Final = 0x20
 _BLOCK_BYTES_MAX: Final = 128 * 1024
 _SPARE_BLOCKS: Final = 8
 _BYTES_PER_BLOCK: Final = 1024
-"""Each block takes time to check, so a frame has `_SPARE_BLOCKS` and one for so many bytes."""
+"""Each block takes time to check, so a frame has `_SPARE_BLOCKS` and one for this many bytes."""
 _RAW, _REPEATED, _COMPRESSED = range(3)
 """Blocks, literals and the tables of sequences number their types alike."""
 _LITERALS_FRAME: Final = _MAGIC + b"\x80\x38"
@@ -41,7 +41,7 @@ _LITERALS_FRAME: Final = _MAGIC + b"\x80\x38"
 _SEQUENCE_SYMBOLS: Final = (6, 36), (4, 32), (2, 53)
 """Lists for each table of the sequences the shift of its mode and the number of its symbols."""
 _SUM_BYTES: Final = 4096
-"""The sum of so many code lengths is below Adler-32's modulus."""
+"""The sum of this many code lengths is below Adler-32's modulus."""
 
 
 class _Literals(NamedTuple):

@@ -59,7 +59,7 @@ _OLD_FIXED_BYTES: Final = len(_HEAD) + ENDS_AT
 FIXED_BYTES: Final = len(_HEAD) + BODY_AT + HEAD_BYTES
 """The size of an unsigned pack of format 2, apart from what its body stores."""
 _USUAL_HEAD_BYTES: Final = 256
-"""The head of a pack ends within so many bytes, unless its signature is a post-quantum one."""
+"""The head of a pack ends within this many bytes, unless its signature is a post-quantum one."""
 _HEADS_CACHED: Final = 256
 _EXCERPT_SHAPE: Final = struct.Struct(">HQ")
 

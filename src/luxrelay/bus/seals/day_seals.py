@@ -87,7 +87,7 @@ class DaySeals:
         self._verdict = verdict
         self._runs = self._doubts = 0
         self.counted: list[WholeSeal] = []
-        """Those of the required signers, and all that were kept."""
+        """The seals of the required signers, and all that were kept."""
         self.ignored: list[WholeSeal] = []
         """The others prove nothing, but explain a message that an honest export has for them."""
 

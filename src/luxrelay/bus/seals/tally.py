@@ -155,7 +155,7 @@ class RunTally:
         self._begun: dict[bytes, list[_Progress]] = {}
         """Maps each lane to its begun runs, in the order of their first sequences."""
         self._rivals: dict[bytes, SealedRun] = {}
-        """Those of the period by digest, until their message has come."""
+        """The rivals of the period by digest, until their message has come."""
         self._all_rivals: set[bytes] = set()
         """The digests, also of those outside the period, which the export need not have."""
         self._later: list[set[bytes]] = []
@@ -164,7 +164,7 @@ class RunTally:
         self._sealed = period
         self._has_retries = True
         self.doubts: set[SealDoubt] = set()
-        """Those of all parts, also outside the period."""
+        """The doubts of all parts, also outside the period."""
         self._failed: list[_Progress] = []
         self.kept_ids = 0
         """How many content ids its runs have kept."""

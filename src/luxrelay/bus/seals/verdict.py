@@ -58,14 +58,14 @@ class ExportVerdict:
     unbound: list[tuple[str, SealPeriod]] = field(default_factory=list)
     """The times that no kept seal has closed; they have no signer."""
     doubts: list[tuple[str, SealDoubt]] = field(default_factory=list)
-    """Those that count, with their signers."""
+    """The doubts that count, with their signers."""
     erased: int = 0
     """Messages that a seal lists, and that the export declares as erased."""
     uncompared: int = 0
     """The other messages of their runs, unless orders rebuild those; only their senders'
     signatures vouch for them."""
     erased_records: int = 0
-    """Those that the excerpts of packs omit."""
+    """Counts the records that the excerpts of packs omit."""
     excerpted: int = 0
     """The other records of those packs, which likewise only their senders vouch for."""
     unordered: int = 0
@@ -73,7 +73,7 @@ class ExportVerdict:
     erased_by: set[bytes] = field(default_factory=set)
     """The keys whose orders in the export count."""
     other_erase_keys: set[bytes] = field(default_factory=set)
-    """Those of the other orders; `SHOWN_MAX` at most."""
+    """The signing keys of the other orders; `SHOWN_MAX` at most."""
     contested: int = 0
     """The sequences of the runs that cannot be compared, because a sender has signed one twice."""
     without_payload: int = 0
@@ -84,7 +84,7 @@ class ExportVerdict:
     retries: int = 0
     """Messages that a partner's seal need not list."""
     unvouched: int = 0
-    """Those of them that no seal lists which counts."""
+    """Counts the retries that are in no seal that counts."""
     _doubted: set[str] = field(default_factory=set)
 
     @property

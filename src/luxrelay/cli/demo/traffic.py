@@ -32,7 +32,7 @@ DemoMessage = ChatMessage | Upload
 
 
 def generate(count: int, rng: random.Random) -> list[DemoMessage]:
-    """Return so many messages; the uploads come last, so that they delay little of the chat."""
+    """Return a number of messages; the uploads come last, so that they delay little of the chat."""
     chat = list(generate_chat(count, rng))
     uploads = [
         Upload(chat[0].channel, sender, blob)

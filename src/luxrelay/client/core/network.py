@@ -17,7 +17,7 @@ _RELAYS_MAX: Final = 128
 
 
 class ChosenChecks(Checks):
-    """Those of ``connect(bound_network=…)``, which no relay changes."""
+    """The checks that ``connect(bound_network=…)`` has chosen, which no relay changes."""
 
     __slots__ = ()
 

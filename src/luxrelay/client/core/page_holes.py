@@ -69,7 +69,7 @@ class PageHoles:
         self._known: defaultdict[NamespaceId, set[int]] = defaultdict(set)
         """The sequences that were found; the timestamps of some put them on another page."""
         self._answers: defaultdict[NamespaceId, list[RangeAnswer]] = defaultdict(list)
-        """Those of the relays that have answered for a lane's holes."""
+        """The answers of the relays for a lane's holes."""
         self._erased: list[Gap] = []
         """What `versions` has found no relay to give."""
 

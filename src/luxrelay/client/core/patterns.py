@@ -51,7 +51,7 @@ class Patterns(Topics):
         self.names = {pattern_id(each.text): each.text for each in self._patterns}
         self._learnt: OrderedDict[NamespaceId, str] = OrderedDict()
         self._used: set[NamespaceId] = set()
-        """Those that were named or looked up since ``_used_since_ms``."""
+        """The topics that were named or looked up since ``_used_since_ms``."""
         self._used_since_ms = 0
         self._current = ""
         """The topic of the stream's next messages."""

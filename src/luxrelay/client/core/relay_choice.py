@@ -184,7 +184,7 @@ class RelayChoice[Client]:
         self.several = len(clients) > 1
         self.shares_token = shares_token
         self.topics: Sequence[str] = ()
-        """Those that the calls are about, for errors and logs."""
+        """The topics that the calls are about, for errors and logs."""
         self.service = Service.SUBSCRIBE
         """The one that the calls need."""
         self._stalls = stalls

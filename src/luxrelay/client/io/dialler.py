@@ -65,7 +65,7 @@ class RelayDialler:
 
     @property
     def frames(self) -> PublishFrames:
-        """Those of the socket that `socket` has just returned."""
+        """The frames of the socket that `socket` has just returned."""
         assert self._frames is not None
         return self._frames
 

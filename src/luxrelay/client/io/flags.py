@@ -25,7 +25,7 @@ class _Waits:
     """The timed waits of one asyncio loop. It must not refer to the loop, its weak key."""
 
     last: ClassVar[_Waits | None] = None
-    """Those that were used last, in any thread; most processes have one loop."""
+    """The waits that were used last, in any thread; most processes have one loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = ref(loop)

@@ -36,7 +36,8 @@ class BookState(NamedTuple):
     saved: SavedChanges
     digests: frozenset[bytes]
     listed: Sequence[Change]
-    """Those of listed keys, which peers get; the list only grows while the relay runs."""
+    """The changes of listed signing keys, which peers get; the list only grows while the relay
+    runs."""
     digest: str
     """This digest is equal at two relays with the same ``listed``, in any order."""
     tokens: Mapping[str, Token]

@@ -58,7 +58,7 @@ class PeerControl:
     disconnect: Callable[[str], Awaitable[bool]]
     """Drops the connection; False when there is none."""
     ban: Callable[[str, int, str], Awaitable[bool]]
-    """Bans a peer for so many seconds, for a reason; False when the id is invalid."""
+    """Bans a peer for a number of seconds, for a reason; False when the id is invalid."""
     lift: Callable[[str], bool]
     """Ends a ban; False when there is none."""
     bans: Callable[[], list[BannedPeer]]

@@ -21,7 +21,7 @@ class LoopWakeup:
         self._event.set()
 
     async def wait(self, seconds: float) -> None:
-        """Return if it was signalled since the last call, or after so many seconds."""
+        """Return if it was signalled since the last call, or after a number of seconds."""
         with trio.move_on_after(seconds):
             await self._event.wait()
         self._event = trio.Event()

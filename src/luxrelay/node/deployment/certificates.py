@@ -77,7 +77,7 @@ class CertificateRenewal:
     ends: dict[str, datetime]
     """When each new certificate expires, by its holder."""
     foreign: list[CertificateHolder]
-    """Those whose certificate is of another authority, and was left as it is."""
+    """The holders whose certificate is of another authority, and was left as it is."""
     replaced: x509.Certificate | None
     """The authority's earlier certificate, if that was extended too."""
 

@@ -134,7 +134,7 @@ class ClusterPlan:
     data_dir: str
     tls: bool
     queues: Mapping[str, Sequence[str]] = field(default_factory=dict)
-    """Those of the topics that are queues, with their groups."""
+    """Maps each topic that is a queue to its groups."""
     patterns: Sequence[str] = ()
     in_containers: bool = False
     spare_dir: str = ""

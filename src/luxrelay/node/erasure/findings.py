@@ -41,7 +41,7 @@ class Findings:
     messages: int = 0
     dead_letters: int = 0
     retries: int = 0
-    """Those of the messages that go as copies which `group retry` has made."""
+    """Counts the messages that go as copies which `group retry` has made."""
     packed_records: int = 0
     """The records in those of the messages that are packs."""
     records: int = 0

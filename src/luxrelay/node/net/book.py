@@ -42,7 +42,7 @@ class Source(IntEnum):
     """The source of a peer's address; a higher one is more trusted."""
 
     EXCHANGE = 1
-    """Another peer, by a signed record."""
+    """The address came from another peer, in a signed record."""
     HELLO = 2
     """The peer itself, while it was connected."""
     BOOTSTRAP = 3

@@ -41,9 +41,9 @@ class Obstacle(StrEnum):
     """Why a connected peer has no stream."""
 
     REFUSED = "refused"
-    """It does not list this relay."""
+    """The peer does not list this relay."""
     UNSUPPORTED = "unsupported"
-    """It declines the protocol."""
+    """The peer declines the protocol."""
 
 
 async def _no_rest() -> None:

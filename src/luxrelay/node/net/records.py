@@ -39,7 +39,7 @@ class CheckedRecord:
     seq: int
     """A later record of the same peer has a higher number."""
     addresses: tuple[TcpAddress, ...]
-    """Those of its addresses that we could dial, in its order; the peer id is not in them."""
+    """The record's addresses that we could dial, in its order; the peer id is not in them."""
 
 
 def seal(seed: bytes, addresses: Sequence[str], seq: int) -> bytes:

@@ -40,13 +40,13 @@ class PutOutcome(IntEnum):
     """The result of storing one message."""
 
     STORED = 0
-    """It is in the store."""
+    """The message is in the store."""
     DUPLICATE = 1
     """Its content was there already; a blob that was missing has been added."""
     LOST_SLOT = 2
     """Its slot keeps other candidates, or was thinned; or see `IncomingMessage.request`."""
     EXPIRED = 3
-    """It has already expired."""
+    """The message has already expired."""
     FULL = 4
     """The namespace's quota, `max_storage_bytes` or `namespaces_max` is reached, and no older
     message could be evicted for it."""
@@ -63,11 +63,11 @@ class Fate(StrEnum):
     SUPERSEDED = "superseded"
     """Another content has won its slot."""
     EXPIRED = "expired"
-    """It has expired."""
+    """The message has expired."""
     THINNED = "thinned"
     """It was deleted early, because its namespace keeps only a ratio of its messages."""
     EVICTED = "evicted"
-    """It was evicted to free space."""
+    """The message was evicted to free space."""
     ERASED = "erased"
     """An operator has erased it."""
 

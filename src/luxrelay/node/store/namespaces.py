@@ -70,7 +70,7 @@ class NamespaceHead:
     erased: tuple[tuple[int, int], ...] = field(default=(), compare=False)
     """The ranges of sequences that an operator has erased."""
     partly_erased: tuple[tuple[int, int], ...] = field(default=(), compare=False)
-    """Those of packs of which only some records were erased."""
+    """The sequences of packs of which only some records were erased."""
     erasures: tuple[tuple[int, int, int], ...] = field(default=(), compare=False)
     """The first sequence, last sequence and time of the latest erasures, oldest first."""
     pauses: tuple[tuple[int, int], ...] = field(default=(), compare=False)

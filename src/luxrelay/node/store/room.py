@@ -31,9 +31,9 @@ class RoomPriority(Enum):
     CLIENT = auto()
     """It leaves a part to smaller senders."""
     PLAIN = auto()
-    """It may use a limit up."""
+    """The write may use a limit up."""
     ACKNOWLEDGED = auto()
-    """It may exceed a limit."""
+    """The write may exceed a limit."""
 
 
 def crowds_bytes(held_bytes: int, free_bytes: int) -> bool:

@@ -192,7 +192,7 @@ class StoreHead(Protocol):
 
     @property
     def partly_erased(self) -> Sequence[tuple[int, int]]:
-        """Those of packs that have an excerpt."""
+        """The sequences of the packs that have an excerpt."""
         ...
 
     @property

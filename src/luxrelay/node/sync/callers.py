@@ -40,7 +40,7 @@ class CallerIdentity:
     key: str
     """SHA-256 of its proven public key, hex; empty without a client certificate."""
     local: bool
-    """It connects over loopback."""
+    """Whether the caller connects over loopback."""
     host: str = field(default="", compare=False)
     """Its address without the port; empty if gRPC reports none."""
     share: str = field(default="", compare=False)

@@ -24,7 +24,7 @@ _ONLY_KEY: Final = b"\1" + len(KEY_ATTRIBUTE).to_bytes() + KEY_ATTRIBUTE.encode(
 
 
 def remainder_of(rows: Mapping[int, Row], count: int, delay_ms: int) -> bytes:
-    """Return the remainder of those of so many records that are left."""
+    """Return the remainder of those of a number of records that are left."""
     return _remainder([rows.get(index, _OMITTED) for index in range(count)], delay_ms)
 
 

@@ -106,7 +106,7 @@ def _pack(stored: bytes, count: int, *, delay_ms: int = 0, **body: int) -> bytes
 
 
 def _zeros(count: int, padded_to: int) -> bytes:
-    """Return a compressed pack of one record of so many zeros."""
+    """Return a compressed pack of one record of a number of zeros."""
     return _pack(_frame(count.to_bytes(4), count), 1, size=4 + count, padded_to=padded_to)
 
 

@@ -40,7 +40,7 @@ class LanePace:
             self._bucket.take(before.burst - before.level, before.at)
 
     def allowed(self, wanted: int, now: float, records: int) -> tuple[int, float]:
-        """Return how many messages of so many records may leave; if none, how long to wait."""
+        """Return how many messages of a number of records may leave; if none, how long to wait."""
         if self._bucket is None:
             return wanted, 0.0
         records = min(records, self.pack_records_max)

@@ -83,7 +83,7 @@ class SenderContext:
     slow_until: dict[int, float] = field(default_factory=dict)
     """Relays, by index, that gave no head in time, and until when new lanes do not ask them."""
     pack_obstacles: set[str] = field(default_factory=set)
-    """Those that were logged; with many topics, one warning speaks for all."""
+    """The obstacles that were logged; with many topics, one warning speaks for all."""
 
     def report_obstacle(self, topic: str, obstacle: str) -> None:
         """Log, once, why a lane cannot pack its records."""
@@ -130,7 +130,7 @@ class SenderContext:
         self.quotas_followed = True
 
     def replicas_where(self, announced: int) -> int:
-        """Return how many relays have to sync a message, where so many are the default."""
+        """Return how many relays have to sync a message, given the relay's default."""
         if self.replicas is not None:
             return self.replicas
         return min(announced, len(self.trusted_relays) or announced)

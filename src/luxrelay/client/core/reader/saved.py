@@ -69,7 +69,7 @@ class HandledLane:
     An excused gap sets only the sequence. A lane without any date gets only a time, to retire by.
     """
     gaps: SeqRanges = ()
-    """Those that are still asked for."""
+    """The gaps that are still asked for."""
     quiet: SeqRanges = ()
     """The parts of them whose end is no news: they were reported as final, or precede the start."""
     doubt: Doubt | None = None

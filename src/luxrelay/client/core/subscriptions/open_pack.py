@@ -83,7 +83,7 @@ class OpenPack:
         return not (length_hint(self._rest) or self._call.raised)
 
     def before(self, count: int) -> Records:
-        """Return what is handled once so many of `due` are."""
+        """Return what is handled once a number of the `due` records are."""
         return self.records.below(self.due[count]) if count < len(self.due) else self.records
 
     def release(self) -> None:

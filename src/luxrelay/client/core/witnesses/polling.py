@@ -20,7 +20,7 @@ HEADS_PER_PAGE: Final = 1000
 _PAGES_MAX: Final = 16
 """Further pages of one topic or pattern in one poll; the next poll goes on behind them."""
 _FULL_PAGE: Final = 100
-"""A relay that has more heads gives at least so many."""
+"""A relay that has more heads gives at least this many."""
 
 
 def _groups(topics: Sequence[NamespaceId]) -> list[Sequence[NamespaceId]]:

@@ -39,7 +39,7 @@ _REPORTS_MAX: Final = 1024
 _LISTED_MAX: Final = 1_000_000
 """Heads in the first listing of a stream."""
 _HEADS_PER_S: Final = 10_000
-"""Heads afterwards; no relay stores so many messages."""
+"""Heads afterwards; no relay stores this many messages."""
 
 
 @dataclass(slots=True, eq=False)

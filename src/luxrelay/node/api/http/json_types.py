@@ -91,7 +91,7 @@ def enum(*words: str, expected: str = "") -> JsonType:
 
 
 def hex_string(length: int | None = None, expected: str = "") -> JsonType:
-    """Return the type of bytes, or of so many, as hex digits with or without 0x."""
+    """Return the type of bytes, perhaps of a fixed number, as hex with or without 0x."""
 
     def decode(value: Any, where: str) -> bytes:
         try:

@@ -191,7 +191,7 @@ class NewToken(RequestBody):
 
     @property
     def limit(self) -> dict[str, object]:
-        """Those of the lists that are given; null must not pass for "every topic"."""
+        """The limit of the lists that are given; null must not pass for "every topic"."""
         lists = self.topics, self.topic_prefixes, self.read_topics, self.read_topic_prefixes
         return {k: v for k, v in zip(admin.TOPIC_LISTS, lists, strict=True) if v is not _ABSENT}
 

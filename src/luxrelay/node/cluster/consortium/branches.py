@@ -34,7 +34,7 @@ class RosterBranches:
     """The last version of each branch; all are of one steward."""
 
     newest: Roster
-    """That with the highest number."""
+    """The roster with the highest version."""
     others: tuple[Roster, ...] = ()
 
     @property

@@ -30,7 +30,7 @@ class RosterStatement:
     version: int | None
     """None if it has no roster, and 0 for one that does not count here."""
     limits: TopicLimits = field(default_factory=dict)
-    """Those that it confirms."""
+    """The limits that the peer confirms."""
 
     def lacks(self, limits: TopicLimits) -> list[str]:
         """Return the limited patterns whose topics the peer would pass on to anybody."""
@@ -55,7 +55,8 @@ class PeerRosters:
         self.leaving = False
         """Whether this relay is passing on the version that removes it."""
         self._connections: dict[bytes, set[object]] = {}
-        """Those of each peer at its statement. On any other, it may have started again since."""
+        """The connections of each peer at its statement. On any other, it may have started again
+        since."""
 
     def peers(self) -> set[bytes]:
         """Return the relays with which rosters are exchanged."""

@@ -81,7 +81,7 @@ class PeerCalls:
         self._offered_max = wire.ENTRIES_MAX
         """Twice what the last turn could send; to list more would waste a slow link."""
         self._later_kinds = b""
-        """Those that the peer takes."""
+        """The later kinds of frame that the peer takes."""
         self._window = AnswerWindow(_UNDER_WAY_MAX * wire.BATCH_BYTES)
 
     @property

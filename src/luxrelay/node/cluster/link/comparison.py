@@ -15,7 +15,7 @@ from luxrelay.node.cluster.link.wire import Entry, Kind
 
 _PARTS: Final = 4
 _LISTED: Final = 64
-"""A range of so few messages is listed, not divided."""
+"""A range with at most this many messages is listed, not divided."""
 _DENSE: Final = 16
 """A range is also listed if it lacks one of this many messages in each part, as when the peer lacks
 a whole topic. Smaller ranges would differ too, and each costs a round trip."""

@@ -41,7 +41,7 @@ class PushQueue:
         self._ready: deque[Push] = deque()
         self._held: deque[Push] = deque()
         self._behind: list[Push] = []
-        """Those that wait for `payloads_sent`."""
+        """The pushes that wait for `payloads_sent`."""
         self._size_bytes = self._payload_bytes = self._count = 0
         """The frame bytes, payload bytes and count of the commits in the three queues above."""
         self._sending: set[NamespaceId] = set()

@@ -20,9 +20,9 @@ class StatedRoutes:
         self._parts, self._peer = parts, peer
         self._direct: LaneRoute = (peer.member,) if peer.member else OWN
         self._stated: dict[NamespaceId, LaneRoute] = {}
-        """Those of the last frame."""
+        """The routes of the last frame."""
         self._further: list[tuple[NamespaceId, LaneRoute]] = []
-        """Those after each lane's first, which only a peer of the cluster states."""
+        """The routes after each lane's first, which only a peer of the cluster states."""
 
     def take(self, fields: Sequence[bytes]) -> None:
         """Act on a `Kind.ROUTES`; raises `FrameError`."""

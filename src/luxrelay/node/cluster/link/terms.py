@@ -107,7 +107,7 @@ class OwnTerms:
     settings: Settings
     of_topic: Callable[[str], Settings]
     patterns: Sequence[str]
-    """Those that have values of their own."""
+    """The patterns that have values of their own."""
     names: Sequence[str]
     """The topics that do, and a name for each such prefix."""
     allows_packs: Callable[[str], bool]

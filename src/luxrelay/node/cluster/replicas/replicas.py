@@ -241,7 +241,7 @@ class ReplicaCollector:
         self._named = tuple(dict.fromkeys(relays))
         self._light: set[str] = set()
         self.relays = self._named
-        """Those whose receipts count, unless a request lists its own."""
+        """The relays whose receipts count, unless a request lists its own."""
         self.writes: Observers[Commit, ReceiptRequests] = Observers()
         """Notified of a commit that the cluster's peers may store while this relay syncs it."""
         self.commits: Observers[Commit, ReceiptRequests | None] = Observers()
@@ -249,7 +249,7 @@ class ReplicaCollector:
         self._random = random
         self._places: Counter[Hashable] = Counter()
         self._waiting: dict[ReceiptRequest, _Collection] = {}
-        """Those that are stored, the oldest first."""
+        """The requests that are stored, the oldest first."""
         self._sweeping = False
 
     def lacks_any(self, relay: str, topics: Iterable[NamespaceId]) -> bool:

@@ -57,7 +57,7 @@ UNNAMED_ASKS_MAX: Final = 32
 """The most requests that are being answered for one peer that the configuration does not name."""
 _THREADS: Final = 4
 _SHARED_IDS_MAX: Final = 64
-"""Requests about so few messages share a thread hop, and so a sync."""
+"""Requests about at most this many messages share a thread hop, and so a sync."""
 _COPIES_BYTES: Final = 512 * 1024
 """Copies share a write up to this size; each frame has those of only one topic."""
 _SILENCE_S: Final = 2 * IDLE_S

@@ -93,7 +93,7 @@ class Batch:
     receipt_requests: Sequence[ReceiptRequest] = ()
     """The requests among its inputs that want replicas."""
     sent_ahead: ReceiptRequests | None = None
-    """Those requests, once the cluster's peers have been sent all rows ahead of the sync."""
+    """The receipt requests, once the cluster's peers have been sent all rows ahead of the sync."""
     user: str = ""
     """The end user whose budget it is charged to, as `Caller.holder` names it; empty for none."""
     excerpts: dict[ContentId, bytes] = field(default_factory=dict)

@@ -95,7 +95,7 @@ class NodeRates:
         return found
 
     def admit_all(self, peer: bytes, count: int, size: int) -> bool:
-        """Take so many messages of ``size`` bytes in all; after False, `admit` decides each."""
+        """Take a number of messages of ``size`` bytes in all; after False, `admit` decides each."""
         if self._is_unlimited(peer):
             return True
         with self._lock:
@@ -125,7 +125,7 @@ class NodeRates:
         return ignore(Code.RATE_LIMITED, short.words(), short.retry_after_ms)
 
     def fits(self, buckets: _LaneBuckets, count: int, size: int, records: int) -> bool:
-        """Return True when so many messages of ``size`` bytes in all fit; nothing is taken."""
+        """Return True when a number of messages of ``size`` bytes in all fit; nothing is taken."""
         with self._lock:
             return buckets.refusing(size, self._clock(), count, take=False, records=records) is None
 

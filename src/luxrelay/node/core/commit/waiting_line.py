@@ -62,7 +62,7 @@ class LineEntry[Request]:
     size_bytes: int
     since: float
     replicated: bool = False
-    """It asks for replicas."""
+    """Whether the request asks for replicas."""
 
 
 @dataclass(slots=True)
@@ -90,7 +90,7 @@ class WaitingLine[Request]:
     def __init__(self, limits: LineLimits) -> None:
         self._limits = limits
         self.waiting: list[LineEntry[Request]] = []
-        """Those of one connection are in their order of arrival."""
+        """The entries of one connection are in their order of arrival."""
         self._bytes = 0
         self._root, self._shares = _Share(), 0
         self._served_bytes = self._refused_bytes = 0.0

@@ -402,7 +402,7 @@ class Park(NamedTuple):
     place: bytes
     """The `message_order` of the job that has failed."""
     is_skipped: bool = False
-    """It was released without a retry."""
+    """Whether the key was released without a retry."""
 
     @property
     def job_ms(self) -> int:
@@ -584,7 +584,7 @@ class SavedLane(NamedTuple):
     unreported: Sequence[LostJobs] = ()
     """The part of ``lost`` that a peer may still have."""
     packs: Sequence[SavedPack] = ()
-    """Those in unfinished slots that a member has begun."""
+    """The packs in unfinished slots that a member has begun."""
 
 
 class Arrival(NamedTuple):
@@ -758,7 +758,7 @@ class GroupPage(NamedTuple):
     stalled: bool = False
     """The read ended among expired rows."""
     displaced: frozenset[ContentId] = frozenset()
-    """Those of the messages that have lost their slot."""
+    """The ids of the messages that have lost their slot."""
     released: Sequence[ReleasedRange] = ()
     """What a queue has deleted above the floor."""
     is_queue: bool = False

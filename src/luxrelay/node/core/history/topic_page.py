@@ -19,7 +19,7 @@ from luxrelay.node.store import IndexPage, RelayStore, StoredMessage, TopicQuery
 from luxrelay.node.store.displaced.rows import Displacement
 
 _LOSSES_MAX: Final = 16
-"""They travel in a response header."""
+"""The most losses of a page; they travel in a response header."""
 _SAMPLE_BYTES: Final = 256 * 1024
 """What is read first: it is enough for most pages, and shows how many messages a larger needs."""
 

@@ -81,7 +81,7 @@ class Rates:
         return self._operator(caller) or CpuAccount(self._meter, payer_of(caller))
 
     def priced_us(self, cpu_s: float) -> float:
-        """Return what so much CPU time costs a caller."""
+        """Return what an amount of CPU time costs a caller."""
         return 0.0 if self._meter is None else self._meter.priced_us(cpu_s)
 
     def _operator(self, caller: Caller) -> OperatorAccount | None:

@@ -290,7 +290,7 @@ class Mark(NamedTuple):
     shares: tuple[str, ...] | None = None
     """The patterns that the sender's firm exchanges with this partner; in a cluster, its own."""
     passes: tuple[str, ...] | None = None
-    """Those of ``shares`` that a member's row holds for; None for all."""
+    """The patterns of ``shares`` that a member's row holds for; None for all."""
     members: tuple[str, ...] = ()
     """The names in the sender's roster."""
     heard: tuple[MarkSource, ...] | None = None

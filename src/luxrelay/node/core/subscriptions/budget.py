@@ -18,7 +18,8 @@ from luxrelay.errors import GatewayError
 from luxrelay.node.core.limits.refusals import busy_refusal
 
 FREE: Final = 64
-"""A subscription with so few positions is not counted; the limits on streams bound those."""
+"""A subscription with at most this many positions is not counted; the limits on streams bound
+those."""
 TRUSTED_FREE: Final = 4096
 """With an operator's token, this many positions are not counted, so that large subscriptions never
 hold up ordinary ones."""

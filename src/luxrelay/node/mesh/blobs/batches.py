@@ -42,7 +42,7 @@ BLOB_BYTES_MAX: Final = 512 * 1024 - 1
 SINGLES_PER_S: Final = 5.0
 _SINGLES_BURST: Final = 8.0
 _SEARCH_COST: Final = 5
-"""A blob that batches have not found counts as so many, since it is asked of every peer."""
+"""A blob that batches have not found counts as this many, since it is asked of every peer."""
 REQUEST_INTERVAL_S: Final = 0.08
 """Together with the single requests, that stays below a peer's default rate."""
 QUEUED_MAX: Final = 1_024

@@ -24,7 +24,8 @@ LOOK_BACK_MAX: Final = 1_000_000
 """Newest messages looked at after a start for blobs they lack, and the rest of their slice."""
 _RELIST_FEW: Final = 512
 _RELIST_S: Final = 30.0
-"""Blobs that did not fit the list are looked for when it has so few entries, or after this time."""
+"""Blobs that did not fit the list are looked for when it has at most this many entries, or after
+this time."""
 _RELIST_RESTS: Final = 10
 """The pause after that search, as a multiple of its CPU time; any sender can cause a search."""
 

@@ -44,7 +44,7 @@ ENDS_PAUSE_MS: Final = 60_000
 """The pause between two reports of the lane ends that only peers have, so subscribers are not
 flooded."""
 SPARED_TURNS: Final = 6
-"""A sync peer with a slow link is asked in one of so many catch-ups, to spare that link."""
+"""A sync peer with a slow link is asked in one of this many catch-ups, to spare that link."""
 BESIDE_BLOBS: Final = CatchUpConfig(few_blob_bytes=INLINE_BLOB_MAX)
 """The newest blobs would come twice: in a page, and after their header."""
 

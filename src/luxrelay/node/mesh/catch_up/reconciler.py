@@ -39,7 +39,7 @@ RECONCILE_TRIES: Final = 3
 RECONCILE_SOONER: Final = 16
 """After a comparison that brought messages, more may be missing: the pause is divided by this."""
 RECONCILE_RESTS: Final = 4
-"""The pause is at least so many times its duration, or a peer could keep it running."""
+"""The pause is at least this many times its duration, or a peer could keep it running."""
 LINKED_SETTLE_MS: Final = LATE_MS + 5_000
 """Younger messages are left to a peer's link, or they would cross a slow one twice. While the link
 brings older ones, nothing is compared."""

@@ -56,9 +56,9 @@ class SyncPeers:
         self._clients: list[RelaySyncClient] = []
         self._standing = PeerStanding()
         self.away: set[str] = set()
-        """Those that did not serve the last catch-up."""
+        """The peers that did not serve the last catch-up."""
         self.spared: tuple[str, ...] = ()
-        """Those that the last catch-up left out because their links are slow."""
+        """The peers that the last catch-up left out because their links are slow."""
 
     def clients(self) -> list[RelaySyncClient]:
         """Return a client for each; the same ones until `close`."""

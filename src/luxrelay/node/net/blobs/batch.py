@@ -36,7 +36,7 @@ class BatchAnswer(NamedTuple):
     status: BlobStatus
     """FOUND if the response was complete, even without a blob; else BUSY or FAILED."""
     blobs: dict[bytes, bytes]
-    """Those that arrived whole, by commitment; they are not verified yet."""
+    """The blobs that arrived whole, by commitment; they are not verified yet."""
 
 
 def encode_batch(requests: Sequence[BlobRequest]) -> bytes:

@@ -41,7 +41,7 @@ class ErasedMessage(NamedTuple):
     excerpt: bytes = b""
     """What it has now in place of its blob."""
     is_uncut: bool = False
-    """It stays whole: see `Erasures.cannot_cut`."""
+    """Whether the pack stays whole; see `Erasures.cannot_cut`."""
 
     @property
     def key(self) -> bytes:

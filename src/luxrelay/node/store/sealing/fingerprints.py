@@ -140,7 +140,7 @@ class Fingerprints:
 
 
 class NewFingerprints:
-    """Those of one atomic write; only its own `at` sees them before `publish`."""
+    """The fingerprints of one atomic write; only its own `at` sees them before `publish`."""
 
     def __init__(self, stored: Fingerprints) -> None:
         self._stored = stored

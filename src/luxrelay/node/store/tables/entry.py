@@ -69,7 +69,7 @@ class OpenEntry:
 
     @cached_property
     def records(self) -> list[KeyedRecord]:
-        """Those of its content that have a key, whether they are kept or not."""
+        """The records of its content that have a key, whether they are kept or not."""
         return keyed_records(self._content)
 
     @cached_property

@@ -42,7 +42,7 @@ class Victims(NamedTuple):
 
     keys: Sequence[bytes] = ()
     behind: bool = False
-    """They lie behind unfinished messages."""
+    """Whether the victims lie behind unfinished messages."""
 
 
 class ReleaseWrite(PendingWrite):

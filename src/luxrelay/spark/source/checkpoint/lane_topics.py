@@ -22,7 +22,7 @@ _LANES_PER_KEY: Final = 3_000
 
 @dataclass(frozen=True)
 class LaneTopics:
-    """Those of one position; ids are hex."""
+    """Maps the lanes of one position to their topics; ids are hex."""
 
     _topics: Mapping[str, str] = field(default_factory=dict)
     lags_ms: Mapping[str, int] = field(default_factory=dict)

@@ -26,7 +26,7 @@ class StreamStatus:
     away: Mapping[str, int]
     """The relays that cannot be read, each with the Unix milliseconds since when."""
     refused: frozenset[str]
-    """Those of `away` that refuse their token."""
+    """The relays of `away` that refuse their token."""
     missing: int
     """Signed messages that the stream has passed, as no relay had them; it reads any that come."""
     lost: int

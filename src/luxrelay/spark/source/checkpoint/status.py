@@ -24,7 +24,7 @@ class Status:
 
     away: Mapping[str, int] = field(default_factory=dict)
     refused: frozenset[str] = frozenset()
-    """Those of ``away`` that refuse the token."""
+    """The relays of ``away`` that refuse the token."""
     behind: int = 0
     resolved_ms: int = 0
     servers: Servers = field(default_factory=dict)

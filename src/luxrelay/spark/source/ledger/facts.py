@@ -36,7 +36,7 @@ class RelayFacts(NamedTuple):
     topics: AbstractSet[bytes] = frozenset()
     """The topics of which it names a lane."""
     former_topics: AbstractSet[bytes] = frozenset()
-    """Those that the stream has seen there before."""
+    """The topics that the stream has seen at the relay before."""
     now_ms: int = 0
     horizon_ms: int = 0
     """It stores and accepts no message of this date or an earlier one."""
@@ -198,6 +198,7 @@ class PageFindings:
     bare_ms: dict[tuple[bytes, int], int] = field(default_factory=dict)
     """The timestamp of each header in `bare`, by lane and sequence."""
     cut: Sequence[CutPack] = ()
-    """Those among `read`, and those of the added lanes that later batches take."""
+    """The partly erased packs among `read`, and those of the added lanes that later batches
+    take."""
     stripped: Sequence[Span] = ()
     """The headers of the added lanes, for later batches, whose payloads are deleted already."""

@@ -121,7 +121,7 @@ class Planning(NamedTuple):
     deleted: Sequence[Span] = ()
     """The unchecked rows that are gone; its end reports them."""
     unseen: Sequence[Span] = ()
-    """Those that no answering relay has."""
+    """The ranges that no answering relay has."""
 
 
 class EndPlanner:

@@ -85,7 +85,7 @@ class Arrivals:
     """When the wait ends for each header without a payload, by the sender's and relays' clocks."""
     measures: dict[int, Measures] = field(default_factory=dict)
     cut: set[int] = field(default_factory=set)
-    """Those of `whole` that have come as an excerpt."""
+    """The messages of `whole` that have come as an excerpt."""
     stripped: set[int] = field(default_factory=set)
     """The headers in one relay's answer whose payloads it has had and deleted."""
     deleted: dict[str, list[Span]] = field(default_factory=dict)
@@ -166,7 +166,7 @@ class ArrivalFinder:
 
     options: SourceOptions
     heads: Heads
-    """Those of each relay that answers."""
+    """The heads of each relay that answers."""
     verifier: Verifier | None = None
     """Without one, the word of any relay shows that a message has arrived."""
     from_ms: int = 0

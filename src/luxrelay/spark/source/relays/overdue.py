@@ -15,7 +15,7 @@ from luxrelay.sync.rpc.client import RelaySyncClient
 
 
 class OverdueLanes:
-    """Those of one relay; it keeps nothing of the lanes that are not overdue."""
+    """Finds one relay's overdue lanes; it keeps nothing of the lanes that are not overdue."""
 
     def __init__(self) -> None:
         self._is_served: dict[tuple[bytes, int], bool] = {}

@@ -26,7 +26,7 @@ from luxrelay.spark.source.options import SourceOptions
 from luxrelay.sync.heads import PeerHead
 
 AWAKE_MAX: Final = 500
-"""With so few lanes a planning is cheap, and the offset stays readable."""
+"""With at most this many lanes a planning is cheap, and the offset stays readable."""
 _RESTING_PER_AWAKE: Final = 50
 """This many resting lanes cost `RestingLanes.rest` less than an awake one costs a planning."""
 
@@ -39,7 +39,7 @@ class LanesWoken(Exception):  # noqa: N818  it is no error
 
 
 class RestingLanes:
-    """Those of one run of a stream."""
+    """Keeps the lanes that are read and unchanged, during one run of a stream."""
 
     def __init__(self) -> None:
         self._texts: dict[bytes, str] = {}

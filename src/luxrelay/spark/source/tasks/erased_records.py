@@ -25,7 +25,7 @@ _COLUMNS: Final = ["content_id", "namespace", "seq", "timestamp", "omitted"]
 
 
 class CutPacks(NamedTuple):
-    """Consecutive packs of a lane, of which the plan accounts for so many erased records each."""
+    """Consecutive packs of a lane, of which the plan accounts for this many erased records each."""
 
     first: int
     last: int

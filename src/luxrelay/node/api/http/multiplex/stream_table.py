@@ -43,7 +43,7 @@ class _StreamEntry:
     upload: PositionUpload | None = None
     """The positions received so far, while the stream waits for more."""
     is_starting: bool = False
-    """It has a place of ``starting``."""
+    """Whether the stream has a place of ``starting``."""
 
     def started(self, value: Member | None = None) -> None:
         """Let the next stream start; this makes it the ``task_status`` of its own task."""

@@ -72,7 +72,7 @@ class LocalGroups(GroupService, Protocol):
 
     @property
     def runners(self) -> Mapping[GroupKey, GroupRunner]:
-        """Those that exist."""
+        """The runners of the groups that exist."""
 
 
 @dataclass(slots=True, eq=False)

@@ -108,7 +108,7 @@ class Attendance(NamedTuple):
     clients: int = 0
     """Its own connections, wherever they are served, and also those that wait to join."""
     members: int = 0
-    """Those that it serves, whichever relay they are connected to."""
+    """Counts the members that the relay serves, whichever relay they are connected to."""
     able: bool = True
     """False while it cannot read the group's messages."""
     lacks_jobs: bool = False
@@ -129,7 +129,7 @@ class Decisions(NamedTuple):
     """What the driver has to do."""
 
     routes: dict[GroupKey, GroupRoute | None]
-    """Those that have changed, for all peers; None for one that has ended."""
+    """The routes that have changed, for all peers; None for one that has ended."""
     flushes: list[Flush]
 
 

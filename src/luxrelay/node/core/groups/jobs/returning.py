@@ -36,7 +36,8 @@ class ReturningMembers:
         """The slots of the messages that a member may have, here or at a peer."""
         self._saved: Mapping[ContentId, Slot] = {}
         self._contested: set[Slot] = set()
-        """Those that had several open jobs at the restart; the store may keep only one of them."""
+        """The slots that had several open jobs at the restart; the store may keep only one of
+        them."""
         self._reservations: dict[ContentId, tuple[str, float]] = {}
         """Unknown jobs that members run, each with its member's name and its timeout."""
         self._acknowledged: dict[ContentId, float] = {}

@@ -18,7 +18,7 @@ class StaleMembers:
 
     def __init__(self) -> None:
         self.away: set[str] = set()
-        """Those whose jobs and first acknowledgements do not count when they join."""
+        """The members whose jobs and first acknowledgements do not count when they join."""
         self._confirmed_at: dict[str, float] = {}
 
     def note_settled(self, names: Iterable[str], now: float) -> None:

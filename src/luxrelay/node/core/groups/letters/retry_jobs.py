@@ -41,7 +41,7 @@ class RetryJobs:
         """A heap of the times, places and keys at which a line is to be looked at."""
         self._loaded: dict[GroupJob, Retry] = {}
         self._waiting: dict[GroupJob, None] = {}
-        """Those of them that the dispatcher does not have yet."""
+        """The retries that the dispatcher does not have yet."""
         self._doubted: set[GroupJob] = set()
         self._size_bytes = 0
         self.by_id: dict[ContentId, GroupJob] = {}

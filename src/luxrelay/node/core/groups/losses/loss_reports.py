@@ -34,7 +34,7 @@ from luxrelay.node.store import NamespaceHead
 HOLD_S: Final = 60.0
 """How long ordered lanes wait for a peer that has their deleted jobs, and does not take over."""
 RUNS_LONG_S: Final = 0.5
-"""The id of a job is saved if a check finds that it has run so long."""
+"""The id of a job is saved if a check finds that it has run this long."""
 
 
 class LossReports:

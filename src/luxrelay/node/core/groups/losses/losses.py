@@ -42,7 +42,7 @@ class GroupLosses:
 
     @property
     def lanes(self) -> Collection[NamespaceId]:
-        """Those that are to be offered to the peers."""
+        """The lanes that are to be offered to the peers."""
         return self._waiting
 
     def unreported(self, name: NamespaceId) -> SeqRanges:

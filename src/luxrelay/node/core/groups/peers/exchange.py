@@ -67,7 +67,7 @@ PARKS_SENT_MAX: Final = 2048
 STALE: Final = "!"
 """Stands before the name of a holder that may have jobs from before the group's last reset."""
 HOLDERS_MAX: Final = 4096
-"""Names of members in a frame; a group with more sends only so many, and the number of all."""
+"""Names of members in a frame; a group with more sends only this many, and the number of all."""
 RETRIED_MAX: Final = 8192
 """Ranges of retried dead letters in a frame."""
 MARKS_MAX: Final = 12_288

@@ -24,7 +24,7 @@ class FailureOutbox:
     def __init__(self) -> None:
         self._due: _Failures = {}
         self._early: _Failures = {}
-        """Those whose message the peer did not have."""
+        """The failures whose message the peer did not have."""
         self._all = False
 
     @property

@@ -167,7 +167,7 @@ class IdTable:
         return len(rows) == BATCH_MAX
 
     def evict(self, size_bytes: int) -> None:
-        """Delete the oldest ids, up to a batch, to free so many bytes."""
+        """Delete the oldest ids, up to a batch, to free a number of bytes."""
         rows = []
         for row in self._oldest([(0, TIME_MS_MAX)], TIME_MS_MAX):
             if size_bytes > 0:
