@@ -44,11 +44,9 @@ class LogEntry:
     """One message of the log."""
 
     message_id: str
-    """Its id."""
     lamport: int
     """Its clock."""
     sender_id: str
-    """Its sender."""
     names: tuple[str, ...]
     """The ids in its causal history."""
     hint: bytes = b""

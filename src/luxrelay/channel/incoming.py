@@ -37,7 +37,6 @@ class WaitingMessage:
     """A received message that waits for its dependencies."""
 
     message: SdsMessage
-    """The message."""
     data: bytes
     """Its bytes."""
     hint: bytes

@@ -52,7 +52,6 @@ class Unacknowledged:
     """A sent message that waits for its acknowledgement."""
 
     message_id: str
-    """Its id."""
     size: int
     """Its bytes."""
     marks: list[tuple[int, int]]

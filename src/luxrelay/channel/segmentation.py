@@ -88,7 +88,6 @@ class SegmentOrigin:
     """The message that a segment came in."""
 
     message_id: str = ""
-    """Its id."""
     clock: int = 0
     """Its sender's clock."""
     hint: bytes = b""

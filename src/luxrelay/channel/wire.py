@@ -52,7 +52,6 @@ class HistoryEntry:
     """A message named by another: a dependency, or one that is asked for. Not changed once made."""
 
     message_id: str
-    """Its id."""
     retrieval_hint: bytes | None = None
     """The name under which a store has it."""
     sender_id: str | None = None

@@ -100,7 +100,6 @@ class Echo:
     """A peer has shown that it has our messages, by sending or announcing them to us."""
 
     peer: PeerId
-    """The peer."""
     message_ids: tuple[MessageId, ...]
     """The messages' ids, without duplicates; a later action may repeat them."""
 

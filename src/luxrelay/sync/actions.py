@@ -39,7 +39,6 @@ class AskPage:
     peer: str
     """The peer to ask."""
     namespace_id: NamespaceId
-    """The namespace."""
     parent: NamespaceId
     """The parent this peer reports; the sink checks that the namespace is a lane of it."""
     from_seq: int
@@ -66,7 +65,6 @@ class SkipTo:
     """Tell the sink that no peer that answered has the missing sequences up to ``seq``."""
 
     namespace_id: NamespaceId
-    """The namespace."""
     parent: NamespaceId
     """Its parent."""
     seq: int

@@ -24,7 +24,6 @@ class HeldLane:
     """The sequences that a relay stores for one namespace."""
 
     namespace_id: NamespaceId
-    """The namespace."""
     parent_id: NamespaceId
     """Its parent when it is a lane, else the namespace itself (J6)."""
     spans: tuple[SeqRange, ...]

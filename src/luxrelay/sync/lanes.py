@@ -177,7 +177,6 @@ class LaneRecord:
     """One namespace; mutable, owned by the machine."""
 
     namespace_id: NamespaceId
-    """The namespace."""
     parent: NamespaceId
     """Its parent, from our own head or from the peer that delivered a valid message."""
     holes: HoleList

@@ -156,7 +156,6 @@ class LanePage(SyncPage):
     """One namespace's part of an answer for several."""
 
     namespace_id: NamespaceId
-    """The namespace."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -150,7 +150,7 @@ class _MessageParser:
 
 
 class _MessageBuilder:
-    """Builds a message."""
+    """Builds a message of the Negentropy protocol."""
 
     __slots__ = ("_stamp", "data")
 

@@ -4,7 +4,7 @@
  * The salts come from a tree of seeds with sixteen children each. An excerpt has a seed for each subtree that it shows
  * whole, and a hash for each of which it shows nothing:
  *
- *     runs u16 ‖ runs × (first u16 ‖ end u16) ‖ seeds ‖ hashes ‖ body
+ *     ranges u16 ‖ ranges × (first u16 ‖ end u16) ‖ seeds ‖ hashes ‖ body
  */
 
 import { sha256, shake128 } from "#primitives";
@@ -72,7 +72,7 @@ function* highest(bounds: readonly number[], count: number, fanOut: number, span
 export function readNarrowTree(reader: ByteReader, count: number, blobLen: number): PartialTree {
   const bounds = Array.from({ length: 2 * reader.u16() }, () => reader.u16());
   if (bounds.some((bound, at) => bound > count || bound <= (bounds[at - 1] ?? -1))) {
-    throw new RangeError("the runs of records are out of order");
+    throw new RangeError("the ranges of records are out of order");
   }
   const indexes: number[] = [];
   const salts = new Uint8Array(SALT_BYTES * count);

@@ -165,7 +165,7 @@ class ArchivePage:
     """A page in order of timestamp, namespace, sequence and content id, with the next cursor."""
 
     messages: tuple[ArchivedMessage, ...]
-    """The page."""
+    """The messages of the page."""
     next_cursor: bytes = b""
     """Where the next page begins; empty when there is none."""
     files: int = 0
@@ -193,4 +193,3 @@ class NamespaceReach:
     last_header_hash: bytes
     """Its header hash."""
     messages: int
-    """Messages."""

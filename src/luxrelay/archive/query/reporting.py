@@ -68,7 +68,7 @@ class ReportTable:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunReport:
-    """What the page shows."""
+    """The data that the archive's HTML report shows."""
 
     title: str
     """Title of the page."""

@@ -52,7 +52,7 @@ class SealQuestion(NamedTuple):
 
 
 class SealRound(NamedTuple):
-    """What the signers have said."""
+    """The signers' answers to one round of requests for seals."""
 
     answers: dict[TopicDay, list[KeptSeal]]
     """The seals of each topic and day, with a record for each seal that is absent."""

@@ -74,7 +74,7 @@ class SealAudit:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KnownLosses:
-    """What the operator has accepted."""
+    """The losses that the operator has accepted."""
 
     gaps: Collection[Span] = ()
     periods: Collection[SealPeriod] = ()

@@ -17,7 +17,7 @@ PAUSE_MAX_MS: Final = 3_600_000
 
 
 class TopicDay(NamedTuple):
-    """What one seal is about."""
+    """The topic and the day that one seal covers."""
 
     day: int
     topic: bytes

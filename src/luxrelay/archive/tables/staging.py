@@ -58,7 +58,7 @@ _SPANS: Final = ("planned", "valid", "rejected", "whole", "bare", "passed")
 
 @dataclass(slots=True, kw_only=True)
 class Note:
-    """What one task has read."""
+    """A task's summary of the rows that it has read."""
 
     at_ms: int
     merged: bool

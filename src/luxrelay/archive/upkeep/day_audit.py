@@ -33,7 +33,6 @@ class DayAudit:
     """Whether the archive has every message that is dated on one UTC day."""
 
     day: date
-    """The day."""
     state: PeriodState
     """``complete``; ``lost`` if it is closed with losses; ``open``; or ``unknown``."""
     reason: str = ""

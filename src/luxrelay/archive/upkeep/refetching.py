@@ -65,7 +65,7 @@ OFFERS_MAX: Final = 1_000
 
 @dataclass(frozen=True, slots=True)
 class Retried:
-    """What `retry` did."""
+    """The result of asking the relays again for the messages of open gaps."""
 
     messages: int = 0
     exhausted: dict[str, set[GapRow]] = field(default_factory=dict)

@@ -145,7 +145,7 @@ class _Phase(Enum):
 
 @dataclass(slots=True, eq=False)
 class _Client:
-    """One connection."""
+    """A client's connection to the page server."""
 
     stream: trio.SocketStream
     peer: str

@@ -36,12 +36,12 @@ _HASH_BITS: Final = 2
 _SEED_BITS: Final = 4
 """A node at level L covers 2 ** (bits * L) records."""
 _SEED_LEVELS: Final = 3
-_RUN: Final = struct.Struct(">HH")
+_RANGE: Final = struct.Struct(">HH")
 
 type _Place = tuple[int, int]
 """A node's level, from 0 for a record's, and its number within that."""
-type _Runs = list[tuple[int, int]]
-"""The first index of each, and the one after its last."""
+type _Ranges = list[tuple[int, int]]
+"""Each range has its first index, and the one after its last."""
 
 
 def narrow_root(seed: bytes, columns: Columns) -> bytes:
@@ -71,16 +71,18 @@ class NarrowTree:
     @classmethod
     def read(cls, reader: ByteReader, count: int, blob_len: int) -> NarrowTree:
         """Return the tree with which an excerpt ends; raises the reader's error."""
-        runs: _Runs = list(_RUN.iter_unpack(reader.take(_RUN.size * reader.u16("runs"), "runs")))
-        bounds = list(chain.from_iterable(runs))
+        ranges: _Ranges = list(
+            _RANGE.iter_unpack(reader.take(_RANGE.size * reader.u16("ranges"), "ranges"))
+        )
+        bounds = list(chain.from_iterable(ranges))
         if bounds != sorted(set(bounds)) or max(bounds, default=0) > count:
-            raise reader.fail("the runs of records are out of order")
+            raise reader.fail("the ranges of records are out of order")
         seeds = {
             place: reader.take(SEED_BYTES if place[0] == _SEED_LEVELS else SALT_BYTES, "seed")
-            for place in _seed_places(runs, count)
+            for place in _seed_places(ranges, count)
         }
-        hashes = {place: reader.take(HASH_BYTES, "hash") for place in _hash_places(runs, count)}
-        indexes = [index for run in runs for index in range(*run)]
+        hashes = {place: reader.take(HASH_BYTES, "hash") for place in _hash_places(ranges, count)}
+        indexes = [index for each in ranges for index in range(*each)]
         body = reader.data[reader.offset :]
         head = read_head(body, len(body), len(indexes), blob_len)
         if head is None or (columns := decode_body(body, head, len(indexes))) is None:
@@ -90,8 +92,8 @@ class NarrowTree:
 
     def encode(self) -> bytes:
         """Return what `read` reads."""
-        runs = _runs(self.rows)
-        parts = [len(runs).to_bytes(2), *(_RUN.pack(*run) for run in runs)]
+        ranges = _ranges(self.rows)
+        parts = [len(ranges).to_bytes(2), *(_RANGE.pack(*each) for each in ranges)]
         parts += *self._seeds.values(), *self._hashes.values()
         parts.append(
             encode_body(columns_of(self.rows.values()), compress=self._is_compressed, pad=False)
@@ -105,9 +107,9 @@ class NarrowTree:
     def only(self, indexes: Collection[int]) -> NarrowTree:
         """Return the tree of those of its records that have one of these indexes."""
         rows = {index: self.rows[index] for index in sorted(self.rows.keys() & indexes)}
-        runs = _runs(rows)
-        seeds = {place: self._seed_at(*place) for place in _seed_places(runs, self.count)}
-        places = _hash_places(runs, self.count)
+        ranges = _ranges(rows)
+        seeds = {place: self._seed_at(*place) for place in _seed_places(ranges, self.count)}
+        places = _hash_places(ranges, self.count)
         hashes = {(level, number): self._levels[level][number] for level, number in places}
         return NarrowTree(self.count, rows, seeds, hashes, self._is_compressed)
 
@@ -153,22 +155,24 @@ def _height(count: int) -> int:
     return -(-(count - 1).bit_length() // _HASH_BITS)
 
 
-def _runs(indexes: Iterable[int]) -> _Runs:
+def _ranges(indexes: Iterable[int]) -> _Ranges:
     return [(first, last + 1) for first, last in of_seqs(indexes)]
 
 
-def _seed_places(runs: _Runs, count: int) -> Iterator[_Place]:
-    return _highest(runs, count, _SEED_BITS, _SEED_LEVELS)
+def _seed_places(ranges: _Ranges, count: int) -> Iterator[_Place]:
+    return _highest(ranges, count, _SEED_BITS, _SEED_LEVELS)
 
 
-def _hash_places(runs: _Runs, count: int) -> Iterator[_Place]:
-    between = batched([0, *chain.from_iterable(runs), count], 2, strict=True)
+def _hash_places(ranges: _Ranges, count: int) -> Iterator[_Place]:
+    between = batched([0, *chain.from_iterable(ranges), count], 2, strict=True)
     return _highest(between, count, _HASH_BITS, _height(count))
 
 
-def _highest(runs: Iterable[tuple[int, ...]], count: int, bits: int, top: int) -> Iterator[_Place]:
-    """Yield from left to right the highest nodes whose records all lie in one of the runs."""
-    for start, end in runs:
+def _highest(
+    ranges: Iterable[tuple[int, ...]], count: int, bits: int, top: int
+) -> Iterator[_Place]:
+    """Yield from left to right the highest nodes whose records all lie in one of the ranges."""
+    for start, end in ranges:
         first = start
         while first < end:
             level = top

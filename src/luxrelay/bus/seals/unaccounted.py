@@ -66,7 +66,7 @@ class SignedTwice:
 
 
 class Unaccounted:
-    """Filled by `export_lines`."""
+    """Collects the faults of an export that incomplete records of deletions may cause."""
 
     def __init__(self) -> None:
         self._found: dict[tuple[FaultKind, bytes], dict[str, list[tuple[int, int]]]] = {}

@@ -9,7 +9,6 @@ class RelayOutcome:
     """One relay at the end."""
 
     name: str
-    """Its name."""
     stored: int
     """Published messages it holds."""
     missed_while_offline: int
@@ -44,7 +43,7 @@ class KindOutcome:
     code: str
     """The verdict code of that rule."""
     sent: int
-    """Sent."""
+    """Counts the messages of this kind that were sent."""
     refused: int
     """Refused with that code."""
     unheard: int

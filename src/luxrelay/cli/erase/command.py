@@ -43,7 +43,7 @@ _LOOK_S: Final = 0.2
 
 
 class _Request(NamedTuple):
-    """What the arguments ask for."""
+    """The erasure that the command's arguments ask for."""
 
     statements: Sequence[Statement] = ()
     """The statements of the orders, which are not yet signed."""

@@ -14,7 +14,7 @@ _STOPPED: Final = "it does not run; it erases, and tells its peers, when it star
 
 
 class Confirmations(NamedTuple):
-    """One answer of the relay."""
+    """The relay's answer about which relays have confirmed the erasure."""
 
     relays: list[dict[str, Any]]
     """This one first, as ``--json`` prints them."""

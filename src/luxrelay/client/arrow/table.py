@@ -36,7 +36,7 @@ _UNSENT: Final = "give this error's unsent to send_arrow again, and not the whol
 
 
 class _Part(NamedTuple):
-    """Consecutive rows."""
+    """Consecutive rows of the table that is being sent."""
 
     records: RecordColumns
     delays_ms: NDArray[np.int64]

@@ -281,7 +281,7 @@ class MultiplexedSocket:
         return late
 
     async def probe(self, size_bytes: int) -> None:
-        """Measure the link with so many bytes; errors are those of `request`, with ``unsent``."""
+        """Measure the link with some bytes; errors are those of `request`, with ``unsent``."""
         self._require_open()
         patience = self._patience("the answer")
         self._send(size_bytes, lambda: self._mux.pad(size_bytes))

@@ -67,7 +67,7 @@ _KEEPS: Final[Mapping[str, Callable[[Any], Any]]] = {
 
 
 class Decided(NamedTuple):
-    """One setting after all changes."""
+    """The value of one topic setting after all changes are applied."""
 
     value: Any
     """None leaves it to the file."""

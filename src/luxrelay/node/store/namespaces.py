@@ -40,7 +40,6 @@ class NamespaceHead:
     """
 
     namespace_id: NamespaceId
-    """The namespace."""
     parent: NamespaceId
     """The namespace of which this is a lane; its own id if it is not a lane (J6)."""
     earliest_seq: int = 0

@@ -43,7 +43,9 @@ def read_ranges(
     """
     for key, value in database.scan(layout.META, _key(lane, first), layout.after(_PREFIX + lane)):
         if len(value) != _VALUE.size:
-            raise StoreError("a released run cannot be read", where=key.hex(), code="store.corrupt")
+            raise StoreError(
+                "a released range cannot be read", where=key.hex(), code="store.corrupt"
+            )
         lowest, newest_ms = _VALUE.unpack(value)
         if lowest > last:
             return

@@ -28,7 +28,6 @@ class LaneDifference:
     """One namespace in which two sides do not hold the same sequences."""
 
     namespace_id: NamespaceId
-    """The namespace."""
     ours: int
     """Sequences we hold."""
     theirs: int

@@ -79,7 +79,7 @@ class Prefetch:
         return self.job_time.count_in(CHAIN_S)
 
     def window(self, held: int, waiting: int, window_max: int) -> int:
-        """Return the window for so many jobs in hand and calls that wait, up to a relay's limit."""
+        """Return the window, given the jobs in hand and the waiting calls, up to a limit."""
         settled = self.job_time.count_in(AHEAD_S * (self.slots or self._in_flight_max or 1))
         if not self._in_flight_max:
             wanted = settled // self.records_per_job

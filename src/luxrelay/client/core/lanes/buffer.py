@@ -63,7 +63,7 @@ class SendBuffer:
         return len(self._items) // _WIDTH
 
     def put(self, item: Sendable, size: int) -> bool:
-        """Queue a blob or a record of so many bytes, from any thread; False if the loop has to."""
+        """Queue a blob or a record, from any thread; return False if the loop has to."""
         if isinstance(item, tuple):
             return self.put_record(*item, size)
         self._has_others = True

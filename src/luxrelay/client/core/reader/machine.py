@@ -35,7 +35,7 @@ _WAITING_MAX: Final = 4096
 
 
 class Settings(NamedTuple):
-    """What a reader begins with."""
+    """The settings with which a subscription's reader begins."""
 
     places: Sequence[str]
     """The addresses of the relays; elsewhere a relay is its index."""

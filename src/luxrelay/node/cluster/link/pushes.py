@@ -47,7 +47,7 @@ class Payload(NamedTuple):
 
 
 class Push(NamedTuple):
-    """One frame, without its kind."""
+    """The body of one frame that a link sends to the peer."""
 
     at: float
     """When it was committed."""

@@ -51,7 +51,7 @@ type Material = bytes | RSAPublicKey | EllipticCurvePublicKey | Ed25519PublicKey
 
 @dataclass(frozen=True, slots=True)
 class Key:
-    """One key of a file."""
+    """A key from the JWT key file, which verifies tokens."""
 
     kid: str
     """Its key id; empty if the file names none."""

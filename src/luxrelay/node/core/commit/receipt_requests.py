@@ -17,7 +17,7 @@ SEED_BYTES: Final = 16
 
 
 class ToSign(NamedTuple):
-    """What one request wants signed."""
+    """The storage receipt that one request wants signed."""
 
     nonce: bytes
     ids: Sequence[ContentId]

@@ -292,7 +292,7 @@ class IndexPage:
     """Messages in the order of the index."""
 
     messages: list[StoredMessage]
-    """The page."""
+    """The messages of the page."""
     has_more: bool
     """Whether the query continues at ``next_cursor``."""
     next_cursor: bytes

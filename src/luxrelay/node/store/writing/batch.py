@@ -99,7 +99,7 @@ class TouchedSlots:
 
 
 def _neighbours(slots: list[bytes]) -> Iterator[tuple[int, int]]:
-    """Yield first and last index of runs of sorted slots that lie close in one namespace."""
+    """Yield first and last index of stretches of sorted slots that lie close in one namespace."""
     first = 0
     for at in range(1, len(slots) + 1):
         if at < len(slots):

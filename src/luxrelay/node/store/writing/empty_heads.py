@@ -103,8 +103,8 @@ class EmptyHeads:
 
     def _awaits_jobs(self, state: NamespaceState) -> bool:
         is_of_queue = state.parent in self._config.queues and state.namespace_id != state.parent
-        has_runs = state.namespace_id in self._ledger.released.lanes
-        return is_of_queue and has_runs and state.latest > state.contiguous
+        has_ranges = state.namespace_id in self._ledger.released.lanes
+        return is_of_queue and has_ranges and state.latest > state.contiguous
 
     def _guards(self, state: NamespaceState) -> bool:
         """Whether it is a topic's own row with the watermark that its listed lanes start from."""

@@ -270,13 +270,13 @@ class StoreWriter:
         self._require_changeable()
         self.letters.note(part)
         decided: list[PutOutcome] = []
-        run = _PLACED_MIN
+        singly = _PLACED_MIN
         while len(decided) < len(part):
             appended = 0 if stopped else self._append(part[len(decided) :], now_ms)
             decided += [PutOutcome.STORED] * appended
-            if rest := part[len(decided) : len(decided) + run]:
+            if rest := part[len(decided) : len(decided) + singly]:
                 decided += self._place(rest, now_ms, stopped)
-                run = _PLACED_MIN if appended > run else 2 * run
+                singly = _PLACED_MIN if appended > singly else 2 * singly
         while self._bounds_blobs and self._blobs.excess():
             if self._trim_blobs(None, self._config.gc_chunk_size).done:
                 break
@@ -296,13 +296,13 @@ class StoreWriter:
     ) -> list[PutOutcome]:
         pending, decided = self._begin(), []
         for message in messages:
-            run = message.request, message.header.namespace_id
-            outcome = stopped[run] if run in stopped else pending.place(message, now_ms)
-            if outcome is PutOutcome.FULL and run not in stopped:
+            origin = message.request, message.header.namespace_id
+            outcome = stopped[origin] if origin in stopped else pending.place(message, now_ms)
+            if outcome is PutOutcome.FULL and origin not in stopped:
                 pending, outcome = self._evict_and_place(pending, message, now_ms)
             is_refused_letter = outcome is PutOutcome.FULL and isinstance(message, OwnMessage)
             if is_refused_letter or (outcome is PutOutcome.LOST_SLOT and message.request):
-                stopped[run] = outcome
+                stopped[origin] = outcome
             elif outcome is PutOutcome.LOST_SLOT and isinstance(message, PeerMessage):
                 pending.keep(message, now_ms)
             decided.append(outcome)
@@ -427,11 +427,11 @@ class StoreWriter:
 
         def remove(some: int) -> CycleStep:
             keys = list(islice(self._evictor.aged(cutoff_ms), some))
-            run = self._forget([key[8:] for key in keys], done=len(keys) < some)
+            step = self._forget([key[8:] for key in keys], done=len(keys) < some)
             self.counters.removed += len(keys)
-            if run.done:
+            if step.done:
                 self._ledger.time_hint = max(self._ledger.time_hint, cutoff_ms + 1)
-            return run
+            return step
 
         return self._in_pieces(remove, limit)
 
@@ -453,7 +453,7 @@ class StoreWriter:
 
         def evict(some: int) -> CycleStep:
             victims, lack = self._evictor.victims_of_pressure(some)
-            # Each run evicts from one namespace, so only an empty run means that it is done.
+            # Each step evicts from one namespace, so only an empty step means that it is done.
             return self._evict(victims, lack)
 
         return self._in_pieces(evict, limit)
@@ -518,9 +518,9 @@ class StoreWriter:
     def close_finished_holes(self, lane: NamespaceId) -> None:
         """Stop expecting what a queue's groups have finished at peers; not yet durable."""
         with self.lock:
-            if runs := self._releaser.finished_holes(lane):
+            if ranges := self._releaser.finished_holes(lane):
                 pending = self._begin_release()
-                pending.record(lane, runs)
+                pending.record(lane, ranges)
                 self._commit(pending)
 
     def erase(self, keys: Sequence[bytes], now_ms: int = 0) -> None:
@@ -602,15 +602,15 @@ class StoreWriter:
         namespaces: set[NamespaceId] = set()
         with self.lock:
             for begin in range(0, limit, PIECE_MAX):
-                run = step(min(PIECE_MAX, limit - begin))
-                looked_at, removed = looked_at + run.looked_at, removed + run.removed
-                namespaces |= run.namespaces
+                piece = step(min(PIECE_MAX, limit - begin))
+                looked_at, removed = looked_at + piece.looked_at, removed + piece.removed
+                namespaces |= piece.namespaces
                 time.sleep(0)  # release the GIL, so that a waiting thread can reach the lock
-                if run.done or self.lock.is_wanted():
+                if piece.done or self.lock.is_wanted():
                     break
             if removed:
                 self._ledger.raise_time_hint()
-        return CycleStep(looked_at, removed, frozenset(namespaces), run.done)
+        return CycleStep(looked_at, removed, frozenset(namespaces), piece.done)
 
     def _begin(self) -> LoserWrite:
         self._require_changeable()
@@ -692,16 +692,16 @@ class StoreWriter:
         return CycleStep(count, count, frozenset(pending.changed), done=not count)
 
     def _evict_for(self, shortage: Shortage, message: IncomingMessage, now_ms: int) -> bool:
-        """Evict one run of messages; return False if nothing can be evicted for this message."""
+        """Evict some messages; return False if nothing can be evicted for this message."""
         by_age = shortage.lack in {Lack.STORE, Lack.NAMESPACES} and self.trusts_clock
         if self.believed_ms is not None:
             # A clock jump since the last cycle must not expire messages.
             now_ms = min(now_ms, self.believed_ms + 2 * self._config.gc_interval_ms)
         while by_age:
-            run = self._remove_expired(now_ms, self._config.gc_chunk_size)
-            if run.removed:
+            step = self._remove_expired(now_ms, self._config.gc_chunk_size)
+            if step.removed:
                 return True
-            by_age = not run.done  # all were set aside, or none of those examined was due
+            by_age = not step.done  # all were set aside, or none of those examined was due
         victims = self._evictor.victims_for(shortage, message.header)
         return bool(self._evict(victims, shortage.lack).removed)
 
@@ -731,9 +731,9 @@ class StoreWriter:
         if keys:
             lane, _ = layout.split_slot(keys[0])
             self.counters.last_evicted = lack, self._ledger.states[lane].parent
-        run = self._forget(keys, done=not keys, evicted=True)
+        step = self._forget(keys, done=not keys, evicted=True)
         self.counters.evicted[lack] += len(keys)
-        return run
+        return step
 
     def _forget(self, keys: list[bytes], *, done: bool, evicted: bool = False) -> CycleStep:
         pending = self._begin()
@@ -751,7 +751,7 @@ class StoreWriter:
 def split_batches(
     messages: Sequence[IncomingMessage], messages_max: int, bytes_max: int
 ) -> Iterator[Sequence[IncomingMessage]]:
-    """Yield ``messages`` in runs within both bounds, at least one message each."""
+    """Yield ``messages`` in parts within both bounds, at least one message each."""
     if len(messages) == 1:
         yield messages
         return

@@ -106,7 +106,7 @@ class _Idle(NamedTuple):
 
 
 class Planning(NamedTuple):
-    """What one planning has found."""
+    """The result of planning one micro-batch."""
 
     end: Position | None
     """None if there is no batch."""

@@ -30,7 +30,7 @@ _EXPLAINED_BY: Final = {
 
 
 class Trouble(NamedTuple):
-    """One line of the list."""
+    """One entry in the dashboard's list of problems."""
 
     name: str
     """That of its health check, if it has one."""
