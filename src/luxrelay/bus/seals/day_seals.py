@@ -63,7 +63,7 @@ class WholeSeal:
 
 
 class DaySeals:
-    """Give it the seals of each file, then call `finish`.
+    """Collects one day's seals. Give it those of each file, then call `finish`.
 
     Args:
         topic: Its id.

@@ -140,7 +140,7 @@ class _Progress:
 
 
 class RunTally:
-    """Give it all runs, then the messages, then call `mismatches`.
+    """Compares a seal with messages. Give it the runs, then the messages, then ask `mismatches`.
 
     Args:
         period: Only the runs that reach into it count.

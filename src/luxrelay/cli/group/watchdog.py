@@ -25,7 +25,7 @@ itself."""
 
 
 class Watchdog:
-    """Any thread may use it. On Windows it does nothing."""
+    """Kills the programs of a dead worker, except on Windows. Any thread may use it."""
 
     def __init__(self, timeout_s: float | None) -> None:
         self._limit_s = math.inf if timeout_s is None else timeout_s + _GRACE_S

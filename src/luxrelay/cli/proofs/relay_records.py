@@ -42,7 +42,7 @@ _INCOMPLETE: Final = (
 
 
 class RelayRecords:
-    """See `TopicRecords`; every call may raise the errors of the client.
+    """Reads `TopicRecords` from a relay; every call may raise the errors of the client.
 
     Args:
         client: The client that is connected to the relay.

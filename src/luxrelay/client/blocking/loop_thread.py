@@ -92,7 +92,7 @@ def import_for_loop() -> None:
 
 @atexit.register
 def _end_loops_under_gevent() -> None:
-    """End those that no client's own hook has, such as a dropped one's; see `start_native`."""
+    """End the loops that no client's hook has, as of a dropped client; see `start_native`."""
     for (pid, _), loop in list(_BY_THREAD.items()):
         if pid == os.getpid() and patching_gevent():
             loop._end(switch=False)  # noqa: SLF001  another greenlet could start a further one

@@ -46,7 +46,7 @@ class RelayMemory(Protocol):
     """What the relay at an address has said in an earlier run, such as the name of its firm."""
 
     def recall(self, address: str) -> str:
-        """Return it, or an empty text."""
+        """Return what was saved about the relays, or an empty text."""
 
     def remember(self, address: str, said: str) -> None:
         """Save what it says now."""
@@ -74,7 +74,7 @@ class _FirmStatement(NamedTuple):
 
     @classmethod
     def of(cls, document: Mapping[str, Any]) -> _FirmStatement:
-        """Return it, without the parts that have another form."""
+        """Return a relay's statement, without the parts that have another form."""
         limits = PatternIndex[tuple[TopicPattern, frozenset[str]]]()
         for each in _listed(document.get("limitedTopics")):
             if isinstance(each, dict):

@@ -86,6 +86,6 @@ class NetworkIdentity:
         return not self.differs(recorded) and (both_have_ids or bool(self.relays & recorded.relays))
 
     def completed(self, other: NetworkIdentity) -> NetworkIdentity:
-        """Return it with what another of its relays reports in addition."""
+        """Return this identity with what another of its relays reports in addition."""
         relays = self.relays if len(self.relays) >= _RELAYS_MAX else self.relays | other.relays
         return NetworkIdentity(self.name or other.name, self.id or other.id, relays)

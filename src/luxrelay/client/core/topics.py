@@ -113,7 +113,7 @@ class Topics:
         """Drop the learnt names that the horizon has passed; here there are none."""
 
     def split(self, count_max: int) -> list[Topics]:
-        """Return them in parts of which each fits one stream, and its names one HTTP header."""
+        """Return the topics in parts that each fit one stream, and their names one header."""
         parts: list[list[str]] = [[]]
         chars = 0
         for name in self.names.values():

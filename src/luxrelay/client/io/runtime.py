@@ -119,7 +119,7 @@ class AnyioRuntime:
         return anyio.move_on_after(seconds, shield=shield)
 
     def flag(self) -> Flag:
-        """Return one for the running loop."""
+        """Return a new flag for the running loop."""
         return new_flag() if LIBRARY.name == "trio" else AsyncioFlag()
 
     def spawn(self, job: Job[None]) -> _Task:

@@ -127,7 +127,7 @@ class ChangeBook:
         self.added.notify()
 
     def _needed(self, changes: Sequence[Change]) -> list[Change]:
-        """Return them without those of unlisted keys on which no topic depends."""
+        """Return the changes, without those of unlisted signing keys that no topic needs."""
         needed = {
             subject
             for subject, own in by_subject(changes).items()

@@ -81,7 +81,7 @@ class ChangedParts(NamedTuple):
 
 
 class ChangeKeeper:
-    """Create it on the loop; its plain methods block unless they say otherwise."""
+    """Applies the changes in force. Create it on the loop; plain methods block unless noted."""
 
     def __init__(
         self,

@@ -8,7 +8,7 @@ from luxrelay.node.parts.foundation import BaseParts
 
 
 def seals_of(base: BaseParts) -> tuple[SealService, SealStreams]:
-    """Return them, and have the store record its runs; raises `StoreError`."""
+    """Return the relay's seals, and have the store record runs; raises `StoreError`."""
     config, records = base.config, base.store._seals  # noqa: SLF001  no user needs it
     if not config.peering.on_open_network:  # on the open network no period closes
         floor_ms = 0 if base.store_is_new else base.clock.now_ms() + AHEAD_MS

@@ -19,7 +19,7 @@ from luxrelay.node.store.tables.tables import TableRules
 def tables_of(
     base: BaseParts, fitness: FitnessMonitor, refill: StartupRefill, links: PeerLinks
 ) -> tuple[TableService, TableStreams]:
-    """Return them, have the store keep its tables, and add their step to the refill."""
+    """Return the relay's tables, have the store keep them, and add them to the refill."""
     config, store, clock_ms = base.config, base.store, base.clock.now_ms
     settings = TableSettings(base.topics.keeps_latest, lambda: base.topics.with_tables)
 

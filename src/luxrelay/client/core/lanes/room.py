@@ -39,7 +39,7 @@ class QueueTotals:
 
 
 class QueueShare:
-    """One topic's part of ``totals``; times are seconds."""
+    """One topic's part of the client's queue, whose sums are ``totals``; times are seconds."""
 
     __slots__ = ("_config", "_recent", "_records", "_size_bytes", "_stored_at", "_totals")
 

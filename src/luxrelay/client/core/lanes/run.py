@@ -36,7 +36,7 @@ type Sendable = bytes | Row | DelayedRow
 
 @dataclass(slots=True)
 class Run:
-    """In columns, as a pack has them."""
+    """Consecutive records that wait for a message, in columns as a pack has them."""
 
     payloads: list[bytes]
     cells: list[bytes] | None = None

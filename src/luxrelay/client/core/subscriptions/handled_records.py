@@ -24,7 +24,7 @@ class Records(NamedTuple):
     indexes: SeqRanges
 
     def below(self, index: int) -> Records:
-        """Return those before a record."""
+        """Return the records that come before a given one."""
         return Records(self.name, within(self.indexes, 0, index - 1))
 
     def encode(self) -> bytes:

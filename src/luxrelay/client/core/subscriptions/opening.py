@@ -59,7 +59,7 @@ def split_into_streams(
 
 
 class FeedOpening:
-    """Make those of all feeds before the first one is prepared."""
+    """Finds where a feed begins. Make one for each feed before the first is prepared."""
 
     def __init__(
         self,

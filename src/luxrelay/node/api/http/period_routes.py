@@ -27,7 +27,7 @@ _TIME_MS: Final = whole(0, MAX_U64)
 
 
 def period_routes(relay: Relay) -> list[Route]:
-    """Return them for the public listener."""
+    """Return the routes about periods and seals, for the public listener."""
     return [_resolved_route(relay), _seal_route(relay), _orders_route(relay)]
 
 

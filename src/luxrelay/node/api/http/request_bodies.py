@@ -271,7 +271,7 @@ class ErasureSearch(RequestBody):
     whole_pack: bool = json_field(BOOLEAN, False)
 
     def request(self) -> EraseRequest:
-        """Return it for the relay; raises `GatewayError` if its members do not fit its scope."""
+        """Return the relay's request; raises `GatewayError` if the members do not fit the scope."""
         scope = OrderScope(self.scope)
         size = HASH_BYTES if scope is OrderScope.MESSAGE else NAMESPACE_BYTES
         if {len(each) for each in self.targets} != {size}:

@@ -11,7 +11,7 @@ from luxrelay.node.cluster.erasure.order_file import OrderFile
 
 
 class SpareOrders:
-    """One thread at a time; its methods block. The folder may be read-only, which is logged."""
+    """Keeps the spare copy, and logs a read-only folder. It blocks; use one thread at a time."""
 
     def __init__(self, file: OrderFile, book: OrderBook) -> None:
         self._file, self._book = file, book

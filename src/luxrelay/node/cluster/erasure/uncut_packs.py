@@ -43,7 +43,7 @@ class UncutPacks:
         self._has_more = False
 
     def committed(self, commit: Commit) -> None:
-        """Note those that arrive after their orders."""
+        """Note the packs that arrive after their orders."""
         orders = self._store.erasures
         for batch in (commit.stored, commit.completed, commit.displaced) if orders.count else ():
             for header, topic, blob in zip(batch.headers, batch.parents, batch.blobs, strict=True):

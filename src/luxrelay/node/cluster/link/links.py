@@ -47,7 +47,7 @@ _OBSTACLES: Final = {
 
 
 class PeerLinks:
-    """Create it on the loop; any thread may call what reports."""
+    """Keeps the links to the peers. Create it on the loop; any thread may call what reports."""
 
     def __init__(
         self,

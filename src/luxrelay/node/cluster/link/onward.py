@@ -19,7 +19,7 @@ _Items = Sequence[tuple[str, bytes]]
 
 
 class OnwardGossip:
-    """Create it on the loop. A link never waits for it, so a slow mesh delays no receipt.
+    """Announces linked messages by gossip, without delaying the link. Create it on the loop.
 
     ``left_out`` is called with the topic of messages that are not announced; None for any.
     """

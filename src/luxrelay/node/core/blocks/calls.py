@@ -28,7 +28,7 @@ from luxrelay.node.core.wakeup import LoopWakeup
 
 
 class BlockCalls:
-    """Create it and call it on the loop.
+    """Announces and follows blocks. Create it and call it on the loop.
 
     Args:
         recent: What gossip has accepted.

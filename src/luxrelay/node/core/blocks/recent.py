@@ -81,7 +81,7 @@ class RecentBlocks:
         self.posted.notify()
 
     def after(self, number: int) -> tuple[list[Block], int]:
-        """Return those kept after the first ``number``, oldest first, and the last one's number."""
+        """Return the blocks after the first ``number``, oldest first, and the last number."""
         with self._lock:
             return list(islice(reversed(self._heard_ms), self._count - number))[::-1], self._count
 

@@ -30,7 +30,7 @@ class RecentStatuses:
         self._valid_until = -math.inf
 
     def __call__(self) -> Sequence[GroupStatus]:
-        """Return them; blocks, and any thread may call it."""
+        """Return the groups' statuses; it blocks, and any thread may call it."""
         with self._reading:
             if (began := self._clock()) >= self._valid_until:
                 self._statuses = self._read()

@@ -592,7 +592,7 @@ class Groups:
     async def note_retried(
         self, caller: Caller, topic: str, letters: Sequence[ContentId], *, is_skipped: bool = False
     ) -> None:
-        """Remember some and release their keys, durably; raises `GatewayError` to refuse it."""
+        """Record retried letters durably and free their keys; `GatewayError` refuses them."""
         access.require_retrier(partial(self._with_topics, caller), topic)
         for runner in list(self.runners.values()):
             has_cancelled = runner.retries.cancel(topic_namespace(topic), letters)

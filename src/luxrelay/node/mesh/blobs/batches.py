@@ -168,7 +168,7 @@ class BatchFetcher:
             return Counter({peer: len(each.waiting) for peer, each in self._queues.items()})
 
     def singles(self, due: Sequence[WantedBlob]) -> list[WantedBlob]:
-        """Return those to fetch singly after all: a few, or some that batches have not found."""
+        """Return the blobs to fetch singly: a few, or some that batches have not found."""
         with self._lock:
             room = int(self._singles.refill(now := time.monotonic()))
             overdue = [each for each in due if each.asked > _HOLDERS_FIRST]

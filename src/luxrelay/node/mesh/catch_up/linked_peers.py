@@ -26,7 +26,7 @@ LATE_MS: Final = 10_000
 
 
 class LinkedPeers:
-    """One thread catches up; any may ask about a peer."""
+    """Knows which sync peers have a link. One thread catches up; any may ask about a peer."""
 
     def __init__(self, links: LinkTable, steady_ms: Callable[[], int]) -> None:
         self.links = links
@@ -65,7 +65,7 @@ class LinkedPeers:
         return self.links.epoch(self._ids.get(address, b""))
 
     def due(self, clients: Sequence[RelaySyncClient], *, complete: bool) -> list[RelaySyncClient]:
-        """Return those that a round lists; ``complete`` says that the last left nothing missing."""
+        """Return the peers that a round lists; ``complete`` if the last one lacked nothing."""
         for client in clients:
             if not self.has_link(client.address):
                 self._identify(client)

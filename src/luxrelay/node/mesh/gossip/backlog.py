@@ -20,7 +20,7 @@ TURN_S: Final = 0.1
 
 
 class AnnouncementBacklog:
-    """Create it on the loop; any thread may call `passes`. No client waits for it.
+    """Delays announcements, but no client. Create it on the loop; any thread may call `passes`.
 
     Args:
         rates: Has the relay's limits, which a reload may change.

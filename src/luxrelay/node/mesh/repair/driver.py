@@ -41,7 +41,7 @@ _LEFT_MAX: Final = 256
 
 
 class Repairer:
-    """Create it on the loop; the events may come from any thread unless a method says otherwise.
+    """Repairs what gossip missed. Create it on the loop; unless noted, any thread may report.
 
     Args:
         state: Holds the needs.

@@ -119,7 +119,7 @@ class QueryPage:
     yet deleted; 0 without one. The next deletion cycle raises the floor to it."""
 
     def without_excerpts(self) -> QueryPage:
-        """Return it with a gap for each partly erased pack; the same object if it has none."""
+        """Return the page with a gap for each partly erased pack, or itself if it has none."""
         if not (partly := {each.seq for each in self.messages if each.excerpt}):
             return self
         messages = [each for each in self.messages if not each.excerpt]

@@ -94,7 +94,7 @@ class SealRecords:
             return table.listing(topic, (lane, seq), message, gone) is SealCoverage.COVERED
 
     def pressure(self, now_ms: int) -> RunPressure:
-        """Return it for the health check; takes no lock, and reads no disk."""
+        """Return how full the records are, for health; takes no lock, and reads no disk."""
         table, today, days = self._parts()[0].runs, now_ms // DAY_MS, []
         rows, overflown = dict(table.rows), [*table.overflown]
         for is_foreign in False, True:

@@ -56,7 +56,7 @@ _ERASED: Final = int(RunKind.ERASED)
 
 
 class SealedWrite:
-    """Nothing is visible before `publish`.
+    """Collects one write's additions to the seals' runs, which are visible after `publish`.
 
     Args:
         table: The store's.

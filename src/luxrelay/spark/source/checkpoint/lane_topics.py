@@ -30,7 +30,7 @@ class LaneTopics:
 
     @classmethod
     def parse(cls, offset: Mapping[str, int]) -> LaneTopics:
-        """Return those in a checked offset."""
+        """Return the lanes' topics that a checked offset has."""
         topics, lags_ms = dict[str, str](), dict[str, int]()
         for key in (each for each in offset if each.startswith(_PREFIX)):
             _, topic, lanes = key.split(":")
@@ -55,7 +55,7 @@ class LaneTopics:
         return self._topics.get(lane[:DIGITS])
 
     def including(self, topics: Mapping[str, str], lags_ms: Mapping[str, int]) -> LaneTopics:
-        """Return these with the topics of some lanes, and the lags that relays state for those."""
+        """Return a copy with the topics of some lanes, and the lags that relays state for those."""
         new = {lane[:DIGITS]: topic for lane, topic in topics.items() if self.of(lane) != topic}
         longer = {x: y for x, y in lags_ms.items() if y > self.lags_ms.get(x, -1)}
         if not (new or longer):
@@ -63,7 +63,7 @@ class LaneTopics:
         return LaneTopics({**self._topics, **new}, {**self.lags_ms, **longer})
 
     def without(self, lanes: Iterable[str]) -> LaneTopics:
-        """Return these without some lanes."""
+        """Return a copy without some lanes."""
         if not (gone := {lane[:DIGITS] for lane in lanes if self.of(lane)}):
             return self
         topics = {lane: topic for lane, topic in self._topics.items() if lane not in gone}

@@ -83,13 +83,13 @@ class UncheckedRows:
         return UncheckedRows(spans, overlap(self.cut, spans), expiry_ms, self.period)
 
     def after_planning(self, unseen: Sequence[Span], deleted: Sequence[Span]) -> UncheckedRows:
-        """Return those that stay; the deleted ones do until Spark has logged their report."""
+        """Return the rows that stay; deleted ones do until Spark has logged their report."""
         # Their tasks have ended, so a later expiry cannot have made those go without any.
         expiry_ms = self.only(deleted).expiry_ms
         return replace(self.only(joined([*unseen, *deleted])), expiry_ms=expiry_ms)
 
     def including(self, read: Sequence[Span], planned: Facts) -> UncheckedRows:
-        """Return them with the ranges of a further batch."""
+        """Return a copy with the ranges of a further batch."""
         times = ((x, _expiry_ms(planned, x)) for x in {span.namespace.hex() for span in read})
         since_ms = min(each.horizon_ms for each in planned.relays.values())
         return UncheckedRows(
@@ -100,7 +100,7 @@ class UncheckedRows:
         )
 
     def deleted(self, facts: Facts) -> list[Span]:
-        """Return those that the relays have deleted."""
+        """Return the unchecked rows that the relays have deleted."""
         read = self.spans
         heads = [x for span in read for x in facts.heads.get(span.namespace.hex(), {}).values()]
         erased = [Span(x.namespace_id, *y) for x in heads for y in x.erased]

@@ -70,7 +70,7 @@ class UncheckedFile:
         self._has_failed = False
 
     def load(self, *logged: Offsets) -> UncheckedRows:
-        """Return them; an earlier run has left them under one of some offsets."""
+        """Return the unchecked rows that an earlier run has left under one of some offsets."""
         if self._rows is None:
             found = ((x, rows) for x in logged if (rows := _load(x, _UNCHECKED, _parse_rows)))
             self._logged, self._rows = next(found, (None, UncheckedRows()))

@@ -87,7 +87,7 @@ class Samples:
         """Oldest first."""
 
     def take(self) -> dict[str, Any]:
-        """Take one more and return it; called on the loop."""
+        """Take one more sample and return it; called on the loop."""
         sources = self._sources
         net = sources.net()
         counts = sources.counts.snapshot()

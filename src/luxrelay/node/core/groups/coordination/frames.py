@@ -145,7 +145,7 @@ class EndFrame(NamedTuple):
     hint: str = ""
 
     def error(self) -> GatewayError:
-        """Return it for the client."""
+        """Return the error that the client gets for this frame."""
         code = self.code if self.code in CATALOGUE else "gateway.busy"
         return GatewayError(self.what, where=self.where, hint=self.hint, code=code)
 

@@ -151,7 +151,7 @@ class Upstream:
             self._withdraw(number)
 
     def check_tokens(self, now: float) -> None:
-        """Do that for all, and withdraw those of members that left long ago."""
+        """Check all forwarded tokens, and withdraw those of members that left long ago."""
         for number in [number for number, until in self._departed.items() if until <= now]:
             self._withdraw(number)
         for number in list(self._vouched):

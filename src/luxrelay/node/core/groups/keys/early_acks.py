@@ -33,7 +33,7 @@ class EarlyAcks:
             self._until.popitem(last=False)
 
     def take(self, content_id: ContentId) -> bool:
-        """Forget one; return whether it was there."""
+        """Forget an early acknowledgement; return whether it was there."""
         return self._until.pop(content_id, None) is not None
 
     def expire(self, now: float) -> None:

@@ -50,7 +50,7 @@ class ParkedKeys:
         return max(0, PARKS_MAX - len(self._active))
 
     def parked(self) -> list[Park]:
-        """Return those that are not released, the oldest first."""
+        """Return the parked keys that are not released, the oldest first."""
         return sorted(self._active.copy().values(), key=lambda each: each.parked_ms)
 
     def of_letter(self, letter_id: str) -> Park | None:
@@ -117,6 +117,6 @@ class ParkedKeys:
         return parks
 
     def since(self, version: int) -> list[Park]:
-        """Return those that have changed after a version, the earliest first."""
+        """Return the parks that have changed after a version, the earliest first."""
         later = takewhile(lambda each: each[0] > version, reversed(self._all.values()))
         return [park for _, park in later][::-1]

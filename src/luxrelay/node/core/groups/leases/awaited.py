@@ -17,7 +17,7 @@ half to notice that its relay is frozen."""
 
 
 class AwaitedMembers:
-    """One group's list; times are monotonic seconds, and a member without a name has ``""``."""
+    """Lists one group's awaited members, a nameless one as ``""``; times are monotonic seconds."""
 
     def __init__(self) -> None:
         self._source = b""

@@ -27,7 +27,7 @@ class StaleMembers:
         self._confirmed_at |= dict.fromkeys(names, now + CONFIRMED_S)
 
     def names(self, holders: Iterable[MemberRecord], now: float) -> set[str]:
-        """Return those that another relay has to take for `away`."""
+        """Return the members that another relay has to take for `away`."""
         lately = (name for name, at in self._confirmed_at.items() if now < at)
         return {*self.away, *lately, *(x.name for x in holders if _has_stale_lease(x))} - {""}
 

@@ -42,7 +42,7 @@ class PeerFailures:
         self._compared = compared
 
     def unfinished(self, failures: Sequence[JobFailure]) -> list[JobFailure]:
-        """Return those whose job may still run."""
+        """Return the failures whose job may still run."""
         lanes = by_lane(failures)
         wanted = {x: self._state.merging.wanted(x, _seqs(own)) for x, own in lanes.items()}
         may_run = self._state.losses.is_unreported

@@ -32,7 +32,7 @@ type LoadedGroup = tuple[GroupFile, SavedGroup]
 
 
 class LoadedFolder(NamedTuple):
-    """All that the folder has."""
+    """All groups and lists that were read from the folder ``groups``."""
 
     groups: list[LoadedGroup]
     deleted: dict[GroupKey, Generation]
