@@ -118,6 +118,10 @@ $(STAMPS)/interop-note: $(wildcard tests/interop/note/*)
 	@mkdir -p $(STAMPS)
 	cd tests/interop/note && CGO_ENABLED=0 $(GO) build -trimpath -ldflags="-s -w" -o $(CURDIR)/$@ .
 
+$(STAMPS)/interop-encryption: $(wildcard tests/interop/encryption/*)
+	@mkdir -p $(STAMPS)
+	cd tests/interop/encryption && CGO_ENABLED=0 $(GO) build -trimpath -ldflags="-s -w" -o $(CURDIR)/$@ .
+
 $(STAMPS)/interop-rpc/client.mjs: $(wildcard tests/interop/rpc/*)
 	@mkdir -p $(STAMPS)/interop-rpc
 	cp tests/interop/rpc/package*.json $(STAMPS)/interop-rpc && cd $(STAMPS)/interop-rpc && npm ci --loglevel=error --no-audit --no-fund
@@ -168,7 +172,7 @@ $(STAMPS)/postgres:
 $(STAMPS)/s3-server: $(STAMPS)/s3/versitygw $(STAMPS)/s3-jars
 	@touch $@
 
-$(STAMPS)/interop: $(addprefix $(STAMPS)/interop-,js/peer.mjs go-peer negentropy note rpc/client.mjs sds/peer.mjs)
+$(STAMPS)/interop: $(addprefix $(STAMPS)/interop-,js/peer.mjs go-peer negentropy note encryption rpc/client.mjs sds/peer.mjs)
 	@touch $@
 
 # What the chosen benchmarks need. A gossipsub that cannot be built is named in its rows, and stops nothing.

@@ -1,0 +1,3 @@
+module luxrelay-interop-encryption
+
+go 1.27
