@@ -17,6 +17,7 @@ from luxrelay.bus import (
     topic_namespace,
 )
 from luxrelay.bus.model.resolution import Resolution
+from luxrelay.bus.policies.policy_pages import PolicySource
 from luxrelay.node.api.grpc.server import RelaySyncServer
 from luxrelay.node.core.topics.directory import TopicDirectory
 from luxrelay.node.store import IncomingMessage, RelayStore
@@ -50,7 +51,7 @@ class BareRelay:
         self.now_ms = self.signed_ms = now_ms
         self.names, self._port = TopicDirectory(store), held_port()
         self.address = f"127.0.0.1:{self._port}"
-        self._resolver = None
+        self._resolver = self._documents = None
         self.start()
 
     def join(self, cluster):
@@ -65,6 +66,12 @@ class BareRelay:
         self.stop()
         self.start()
 
+    def show(self, chains):
+        """Let it serve the policies of the network "test" that a dictionary has at each moment."""
+        self._documents = PolicySource("test", lambda: chains, chains)
+        self.stop()
+        self.start()
+
     def start(self):
         config = SyncServerConfig(port=self._port)
         self.server = RelaySyncServer(
@@ -74,6 +81,7 @@ class BareRelay:
             handoff=self.store,
             directory=self.names,
             resolver=self._resolver,
+            documents=self._documents,
         )
         self.server.start()
 

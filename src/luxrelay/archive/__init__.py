@@ -10,6 +10,7 @@ if TYPE_CHECKING:
     from luxrelay.archive.channels import ChannelMessages, read_channel
     from luxrelay.archive.pipeline import ingest
     from luxrelay.archive.query.catalog import register_tables
+    from luxrelay.archive.query.decryption import decrypt_arrow, decrypt_spark
     from luxrelay.archive.query.names import create_views
     from luxrelay.archive.query.reader import ArchiveReader
     from luxrelay.archive.query.reporting import report
@@ -30,6 +31,8 @@ __all__ = [
     "audit",
     "compact",
     "create_views",
+    "decrypt_arrow",
+    "decrypt_spark",
     "erase",
     "ingest",
     "read_arrow",
@@ -52,6 +55,8 @@ _HOMES = {
     "audit": "archive.upkeep.completeness",
     "compact": "archive.upkeep.maintenance",
     "create_views": "archive.query.names",
+    "decrypt_arrow": "archive.query.decryption",
+    "decrypt_spark": "archive.query.decryption",
     "erase": "archive.upkeep.maintenance",
     "ingest": "archive.pipeline",
     "read_arrow": "spark.table",

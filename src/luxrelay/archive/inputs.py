@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import ClassVar, Final
 
 from luxrelay.archive.handoff import HandoffReport, announce, hand_off
+from luxrelay.archive.keyrings import renew_keyrings
 from luxrelay.archive.query.names import note_topics
 from luxrelay.archive.resume import resume
 from luxrelay.archive.rows.schema import PASSED
@@ -196,6 +197,7 @@ class RelayInput:
             gaps = fillable_gaps(folder)
             told = hand_off(self._surveyor, offsets, gaps, retried.exhausted, position)
         self._tokens.check(run)
+        renew_keyrings(folder, self._checked)
         # Only then has `retry` fetched what came too late for its batch, from every relay.
         if retried.exhausted.keys() >= set(self._checked.relays) and not self._tokens.denied:
             self._closer.save(run, position)

@@ -15,11 +15,10 @@ from luxrelay.base.parsing.text import is_text, parse_json
 from luxrelay.client import Connection, connect
 from luxrelay.client.connection import RelayContext
 from luxrelay.errors import ArchiveArgumentError
-from luxrelay.spark.source.options import PATH_CHARS_MAX
+from luxrelay.spark.key_file import EVERYWHERE, PATH_CHARS_MAX, path
 from luxrelay.spark.tokens import token_file, variable_token
 
 NAME_BYTES_MAX: Final = 256
-EVERYWHERE: Final = "the file must be at this path on every executor"
 
 type OptionTable = Sequence[tuple[str, str, Callable[[str], object]]]
 """Each option's name, field and parser; that raises `ValueError` with what it expects."""
@@ -127,13 +126,6 @@ def text(bytes_max: int) -> Callable[[str], str]:
         return value
 
     return parse
-
-
-def path(value: str) -> str:
-    """Parse the path of a file."""
-    if not value or len(value) > PATH_CHARS_MAX or re.search(r"[\0\n]|-----BEGIN|://", value):
-        raise ValueError("the path of a local file, not its content or a URI")
-    return value
 
 
 def _by_gateway(parse_one: Callable[[str], str]) -> Callable[[str], str | dict[str, str]]:

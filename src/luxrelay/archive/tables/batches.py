@@ -25,6 +25,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from luxrelay.archive.keyrings import keeping_keyrings
 from luxrelay.archive.own_session import release_rdds
 from luxrelay.archive.policies import current_rules, require_versions
 from luxrelay.archive.rows.schema import MESSAGES
@@ -186,13 +187,15 @@ class BatchTables:
     numbered: bool = False
     """Batches are those of the archive's checkpoint: ``messages`` records the number of each."""
     relays: SourceOptions | None = None
-    """Asked before each batch for later versions of the policies in ``rules``."""
+    """Asked before each batch for later versions of the policies in ``rules``, and for keyrings."""
 
     @property
     def check(self) -> Check:
         """Raw rows into checked ones; runs on executors."""
         check, unfetched = checker(self.rules), self.rules._unfetched  # noqa: SLF001
-        return partial(require_versions, unfetched, check) if unfetched else check
+        if unfetched:
+            check = partial(require_versions, unfetched, check)
+        return partial(keeping_keyrings, self.folder, self.relays, check) if self.relays else check
 
     def write(self, raw: DataFrame, batch: int) -> BatchCounts:
         """Write one micro-batch; again with the same number does nothing.

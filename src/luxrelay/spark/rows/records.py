@@ -15,6 +15,7 @@ import pyarrow.compute as pc
 from luxrelay.bus.constants import HASH_BYTES
 from luxrelay.bus.records.envelope import MARKER, MessageEnvelope, envelope_of
 from luxrelay.bus.records.pack import INDEX_BYTES, RECORDS_MAX, PackHead, is_pack, pack_head
+from luxrelay.spark.rows.decryption import DECRYPTED_COLUMNS, Decryption, decrypted
 from luxrelay.spark.rows.fields import FIELD_COLUMNS, RETRY, SIGNED_KEY, field_columns
 
 INDEX: Final = pa.field("index", pa.int32())
@@ -22,6 +23,8 @@ PACK_ID: Final = pa.field("pack_id", pa.binary())
 """The content id of a record's signed message; that of a plain message is its own."""
 ORDER: Final = pa.field("key_order", pa.binary())
 """`record_order`. Null without a key."""
+REFUSED: Final = pa.field("refused", pa.string())
+"""Why a row does not count or its record does not open, or null."""
 BATCH_BYTES: Final = 8 * 1024 * 1024
 """A batch of records ends with the pack that reaches this size."""
 _ROW_BYTES: Final = 192
@@ -99,21 +102,24 @@ def opened(rows: pa.RecordBatch) -> pa.RecordBatch:
     return rows.append_column("pack", packed).append_column("envelope", envelopes)
 
 
-def records(messages: pa.RecordBatch, names: Collection[str]) -> Iterator[pa.RecordBatch]:
+def records(
+    messages: pa.RecordBatch, names: Collection[str], decryption: Decryption | None = None
+) -> Iterator[pa.RecordBatch]:
     """Yield a row for each record of `opened` rows, in their order, except those in ``omitted``.
 
     The rows have ``index``, ``payload`` and those of ``names`` that a message or a record has.
     Unless ``key`` is among these, a key and a deletion are attributes, so that a copy keeps them.
     """
+    decryption = None if DECRYPTED_COLUMNS.isdisjoint(names) else decryption
     pieces, size = list[_Piece](), 0
     for piece in _pieces(messages):
         pieces.append(piece)
         size += piece.payload.nbytes + piece.cells.nbytes + _ROW_BYTES * len(piece.payload)
         if size >= BATCH_BYTES:
-            yield _joined(messages, pieces, names)
+            yield _joined(messages, pieces, names, decryption)
             pieces, size = [], 0
     if pieces:
-        yield _joined(messages, pieces, names)
+        yield _joined(messages, pieces, names, decryption)
 
 
 def _pieces(messages: pa.RecordBatch) -> Iterator[_Piece]:
@@ -161,7 +167,10 @@ def _values(head: PackHead, blob: bytes) -> pa.Array | None:
 
 
 def _joined(
-    messages: pa.RecordBatch, pieces: list[_Piece], names: Collection[str]
+    messages: pa.RecordBatch,
+    pieces: list[_Piece],
+    names: Collection[str],
+    decryption: Decryption | None,
 ) -> pa.RecordBatch:
     rows = pa.array(np.concatenate([each.messages for each in pieces]))
     numbers = np.concatenate([each.numbers for each in pieces])
@@ -169,11 +178,19 @@ def _joined(
         "payload": pa.concat_arrays([each.payload for each in pieces]),
         INDEX.name: pa.array(np.maximum(numbers - 1, 0)),
     }
+    has_fields = any(name in names for name in (*FIELD_COLUMNS.names, ORDER.name))
+    cells = pa.concat_arrays([each.cells for each in pieces]) if has_fields or decryption else None
+    if decryption:
+        clear = decrypted(decryption, messages, rows.to_numpy(), own["payload"], cells)
+        own["payload"], cells, own[REFUSED.name] = clear
+        if REFUSED.name in messages.schema.names:
+            own[REFUSED.name] = pc.coalesce(messages[REFUSED.name].take(rows), clear.reasons)
     if PACK_ID.name in names or "content_id" in names:
         own[PACK_ID.name] = messages["content_id"].take(rows)
         own["content_id"] = _record_ids(own[PACK_ID.name], numbers)
-    if any(name in names for name in (*FIELD_COLUMNS.names, ORDER.name)):
-        own |= _fields(pieces, has_key_attributes="attributes" in names and "key" not in names)
+    if has_fields:
+        has_key_attributes = "attributes" in names and "key" not in names
+        own |= _fields(pieces, cells, has_key_attributes=has_key_attributes)
     if ORDER.name in names:
         orders = _orders(messages, rows, own[INDEX.name])
         own[ORDER.name] = pc.if_else(own["key"].is_valid(), orders, None)
@@ -181,8 +198,9 @@ def _joined(
     return pa.record_batch(own | {name: messages[name].take(rows) for name in repeated})
 
 
-def _fields(pieces: list[_Piece], *, has_key_attributes: bool) -> dict[str, pa.Array]:
-    cells = pa.concat_arrays([each.cells for each in pieces])
+def _fields(
+    pieces: list[_Piece], cells: pa.Array, *, has_key_attributes: bool
+) -> dict[str, pa.Array]:
     columns = field_columns(cells, has_key_attributes=has_key_attributes)
     counts = [len(each.cells) for each in pieces]
     delays_s = np.repeat([each.shared.delay_ms / 1000 for each in pieces], counts)

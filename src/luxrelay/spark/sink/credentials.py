@@ -1,36 +1,13 @@
-"""Reads keys and fees on the machine that runs a task."""
+"""Reads quotas and fees on the machine that runs a task."""
 
 from pathlib import Path
 
-from luxrelay.bus import FeePayer, SigningKey
+from luxrelay.bus import FeePayer
 from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.client.fee_file import read_fee, read_quotas
-from luxrelay.errors import BusArgumentError, InputError, KeyFileError
-from luxrelay.keyfile import needs_passphrase, read_key_file
-from luxrelay.spark.gateway import EVERYWHERE
+from luxrelay.errors import BusArgumentError, InputError
+from luxrelay.spark.key_file import EVERYWHERE, read_key
 from luxrelay.spark.sink.options import SinkOptions, refusal
-
-
-def read_key(file: str) -> SigningKey:
-    """Return the key of a file; a missing file is not created, or each executor had its own.
-
-    Raises:
-        KeyFileError: the file is missing, open to others, encrypted or no key.
-
-    """
-    path = Path(file)
-    try:
-        encrypted = needs_passphrase(path)
-    except KeyFileError as error:
-        if isinstance(error.__cause__, OSError):
-            error.hint = f"`luxrelay keys new` makes one; {EVERYWHERE}"
-        raise
-    if encrypted:
-        hint = (
-            "a task cannot ask for it: give the sink a signing key of its own, without a passphrase"
-        )
-        raise KeyFileError("the key needs its passphrase", where=str(path), hint=hint)
-    return read_key_file(path)
 
 
 def payer(options: SinkOptions) -> PrepaidPayer | FeePayer | None:

@@ -14,7 +14,8 @@ from luxrelay.bus.namespace import MAX_PATH_BYTES
 from luxrelay.bus.proofs.storage_receipt import REPLICAS_MAX
 from luxrelay.bus.sidecar import CiphertextType
 from luxrelay.errors import ArchiveArgumentError
-from luxrelay.spark.gateway import NAME_BYTES_MAX, GatewayOptions, OptionTable, flag, path, text
+from luxrelay.spark.gateway import NAME_BYTES_MAX, GatewayOptions, OptionTable, flag, text
+from luxrelay.spark.key_file import path
 from luxrelay.spark.source.options import OUTAGE_MAX_MS
 
 WHERE: Final = "sink luxrelay"

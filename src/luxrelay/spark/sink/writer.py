@@ -24,8 +24,9 @@ from luxrelay.bus import SigningKey
 from luxrelay.client import PublisherConfig
 from luxrelay.client.core.backoff import WAIT_S
 from luxrelay.spark.jvm_errors import carried
+from luxrelay.spark.key_file import read_key
 from luxrelay.spark.sink.columns import Columns
-from luxrelay.spark.sink.credentials import payer, read_key
+from luxrelay.spark.sink.credentials import payer
 from luxrelay.spark.sink.keys import task_key
 from luxrelay.spark.sink.options import SinkOptions, refusal
 from luxrelay.spark.sink.publishing import CHUNK_BYTES, Sender, publish

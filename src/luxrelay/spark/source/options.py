@@ -22,6 +22,7 @@ from luxrelay.bus import constants as c
 from luxrelay.bus.namespace import MAX_PATH_BYTES, topic_namespace
 from luxrelay.bus.topics.patterns import PATTERNS_MAX, TopicPattern
 from luxrelay.errors import ArchiveArgumentError, BusArgumentError
+from luxrelay.spark.key_file import PATH_CHARS_MAX, path
 from luxrelay.spark.secret_forms import without_secret_forms
 from luxrelay.spark.source.checkpoint.formats import parse_offsets
 from luxrelay.spark.source.checkpoint.position import Position
@@ -39,7 +40,6 @@ PARTITIONS_MAX: Final = 1_024
 TASK_BYTES: Final = 64 * 1024 * 1024
 TOPICS_MAX: Final = 256
 """Topics and parents of one read; each costs a call to every relay in each survey."""
-PATH_CHARS_MAX: Final = 4_096
 PATIENCE_MAX_MS: Final = 86_400_000
 ROWS_MAX: Final = 10_000_000
 """Upper bound of maxRowsPerTrigger, rows."""
@@ -56,7 +56,7 @@ _REMOVED: Final = {"topics": "subscribe", "topicPattern": "subscribePattern"}
 _VERIFIED: Final = ("messages", "records")
 _OF_MESSAGES: Final = (
     "boundNetwork", "includeAttributes", "packIdColumn", "owners", "waitForResolved",
-    "includeKey", "uniqueIds",
+    "includeKey", "uniqueIds", "keyFile",
 )  # fmt: skip
 _OF_TABLE: Final = "option."
 """The prefix that Spark's catalog adds to each key of a table's OPTIONS."""
@@ -177,6 +177,8 @@ class SourceOptions:
     """The same in all tasks of one read, so that a process gives each warning once."""
     owners: tuple[tuple[str, bytes], ...] = ()
     """``owners``: topics, each with the address of the owner whose policy says who may write."""
+    key_file: str = ""
+    """``keyFile``: the signing key of a reader of those topics, read where tasks run."""
     bytes_max: int = _BATCH_BYTES
     """``maxBytesPerTrigger``: bytes of a micro-batch, which always has at least one message."""
     include_refused: bool = False
@@ -301,7 +303,10 @@ def _check_combinations(given: Mapping[str, str]) -> None:
     for option in _OF_MESSAGES:
         of_ingest = option == "boundNetwork" and given.get("deliver") == "tasks"
         if given.get("rows") not in _VERIFIED and option.lower() in given and not of_ingest:
-            raise _wrong(option, given[option.lower()], "it with rows=messages or rows=records")
+            expected = "it with rows=messages or rows=records"
+            if option == "keyFile":
+                raise _wrong_file(option, expected)
+            raise _wrong(option, given[option.lower()], expected)
     if "idwindowms" in given and "uniqueids" not in given:
         raise _wrong("idWindowMs", given["idwindowms"], "it with uniqueIds")
     if given.get("rows") in _VERIFIED and given.get("deliver") == "tasks":
@@ -339,6 +344,8 @@ def _check_owners(options: SourceOptions) -> None:
     """Refuse an owner that would check nothing."""
     if options.include_refused and not options.owners:
         raise _wrong("includeRefused", "true", "it with the option owners")
+    if options.key_file and not options.owners:
+        raise _wrong_file("keyFile", "it with the option owners")
     for name, _ in options.owners:
         is_matched = "*" not in name and any(each.matches(name) for each in options.patterns)
         if not (is_matched or name in options.topics):
@@ -347,7 +354,7 @@ def _check_owners(options: SourceOptions) -> None:
 
 def file_for(value: str, relay: str) -> Path | None:
     """Return the file that the checked value of an option names for a relay, if any."""
-    return Path(path) if (path := value_for(value, relay)) else None
+    return Path(name) if (name := value_for(value, relay)) else None
 
 
 def value_for(value: str, relay: str) -> str:
@@ -418,8 +425,8 @@ class _PathText:
         except ValueError:
             raise _wrong_file(option, expected) from None
         assert isinstance(files, dict), "JSON that begins with a brace"
-        for path in files.values():
-            if not (isinstance(path, str) and 0 < len(path) <= PATH_CHARS_MAX) or "\0" in path:
+        for name in files.values():
+            if not (isinstance(name, str) and 0 < len(name) <= PATH_CHARS_MAX) or "\0" in name:
                 raise _wrong_file(option, expected)
         return {self.name: value}
 
@@ -564,6 +571,13 @@ def _network(option: str, value: str) -> dict[str, object]:
     return {"bound_network": value}
 
 
+def _key_file(option: str, value: str) -> dict[str, object]:
+    try:
+        return {"key_file": path(value)}
+    except ValueError as expected:
+        raise _wrong_file(option, str(expected)) from None
+
+
 def _owners(option: str, value: str) -> dict[str, object]:
     expected = (
         f'a JSON object with an address for each of up to {TOPICS_MAX} topics: {{"/a": "0x…"}}'
@@ -606,6 +620,7 @@ _TABLE: Final = (
     ("rows", _ChoiceOption("rows", ("raw", *_VERIFIED))),
     ("boundNetwork", _network),
     ("owners", _owners),
+    ("keyFile", _key_file),
     ("includeRefused", _Flag("include_refused")),
     ("maxRowsPerTrigger", _Number("rows_max", ROWS_MAX)),
     ("maxBytesPerTrigger", _size),

@@ -36,6 +36,7 @@ from luxrelay.spark.source.segment_files import (
 )
 from luxrelay.spark.source.task_source import TASKS_DDL, Planned, deliver
 from luxrelay.spark.source.tasks.columns import offered_columns, offered_schema
+from luxrelay.spark.source.tasks.decryption import TaskDecryption
 from luxrelay.spark.source.tasks.erased_records import ErasedRecords
 from luxrelay.spark.source.tasks.messages import messages
 from luxrelay.spark.source.tasks.partitions import RelayPartition, spark_rows
@@ -247,7 +248,8 @@ def _read(options: SegmentOptions, partition: InputPartition) -> Iterator[pa.Rec
     if source.deliver == "tasks":
         return deliver(task)
     found = task.rows() if source.rows == "raw" else _messages_of(task, source)
-    return spark_rows(source, found, offered_columns(source), RelayPartition(()))
+    decryption = TaskDecryption(source, {}, {}, None)
+    return spark_rows(source, found, offered_columns(source), RelayPartition(()), decryption)
 
 
 def _messages_of(task: SegmentTask, source: SourceOptions) -> Iterator[pa.RecordBatch]:

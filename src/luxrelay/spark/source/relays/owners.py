@@ -19,9 +19,12 @@ import pyarrow as pa
 
 from luxrelay.base.proto import relay_sync_pb2 as pb
 from luxrelay.bus import sender_address, topic_namespace
+from luxrelay.bus.encryption.keyring import has_keyring
 from luxrelay.bus.policies.owner_policy import OwnerPolicy
+from luxrelay.bus.policies.policy_chain import Version
 from luxrelay.bus.policies.policy_pages import PAGE_BYTES_MAX, PAGES_MAX, node_cursor
 from luxrelay.errors import PolicyError, SyncRemoteError, SyncUnreachableError
+from luxrelay.spark.rows.records import REFUSED
 from luxrelay.spark.rows.rules import lane_of
 from luxrelay.spark.source.client import SourceClient
 from luxrelay.spark.source.clock import Clock
@@ -40,8 +43,8 @@ _REST_TIMES: Final = 4
 """The next wait for that relay begins this many waits later at the earliest, so a relay that comes
 and goes blocks a stream for at most a fifth of the time."""
 _PAUSE_S: Final = 0.5
-REFUSED: Final = pa.field("refused", pa.string())
-"""With ``includeRefused``: why a row does not count, or null."""
+_VERSIONS_MAX: Final = 16
+"""Of one relay's unverified versions. An honest one shows the newest, and the hand-overs."""
 _REASON: Final = "the topic's owner does not admit the sender"
 
 
@@ -58,6 +61,10 @@ def _saved_as(policy: OwnerPolicy) -> str:
     return f"{policy.topic.hex()}:{policy.named.hex()}"
 
 
+def _is_encrypted(policy: OwnerPolicy) -> bool:
+    return policy.newest is not None and has_keyring(policy.newest.document.policy)
+
+
 class OwnerPolicies:
     """Fetches the policies of the topics in ``owners`` for the planner."""
 
@@ -70,6 +77,8 @@ class OwnerPolicies:
             topic: OwnerPolicy(topic, owner)
             for topic, (_, owner) in zip(self._names, options.owners, strict=True)
         }
+        self._encrypted: set[bytes] = set()
+        """The topics of which a relay has shown an owner's version with a keyring."""
         self.faults: Faults = {}
         self.absent: frozenset[str] = frozenset()
         """The relays that the last `refresh` did not ask or did not reach."""
@@ -122,6 +131,11 @@ class OwnerPolicies:
                 raise PolicyError(
                     f"{policy.obstacle}, which Spark cannot check", where=name, hint=hint
                 )
+            if topic in self._encrypted and not _is_encrypted(policy):
+                # Honest relays refuse such a version, but a dishonest one may have kept it.
+                what = f"the topic is encrypted, but a relay shows a version {number} without keys"
+                hint = "leave that relay out, or have the owner sign a later version with the keys"
+                raise PolicyError(what, where=name, hint=hint)
             versions |= {key: number} if number else {}
         return versions
 
@@ -140,23 +154,50 @@ class OwnerPolicies:
         network = self._options.bound_network or (votes[0][0] if votes else "")
         documents = dict.fromkeys(each for found in said.values() for each in found.documents)
         policy = self.policies[topic] = self.policies[topic].merged(documents, network)
+        unknown = OwnerPolicy(topic, policy.named)
+        if any(_is_encrypted(unknown.merged(each.documents, network)) for each in said.values()):
+            self._encrypted.add(topic)
         # Advance only the cursors of relays of the chosen network. The others are asked for their
         # documents again, because the relays may later agree on their network.
         self._cursors |= {(x, topic): y.cursor for x, y in said.items() if y.network == network}
         return policy
 
     def _ask(self, relay: str, client: RelaySyncClient) -> dict[bytes, _Answer]:
-        """Return no answer for a topic that the token denies, and none without policies."""
-        assert isinstance(client, SourceClient)
-        found: dict[bytes, _Answer] = {}
-        try:
-            for topic in self._names:
-                if answer := _read(client, topic, self._cursors.get((relay, topic), b"")):
-                    found[topic] = answer
-        except SyncRemoteError as error:
-            if not error.unimplemented:
-                raise
-        return found
+        return _answers(client, {x: self._cursors.get((relay, x), b"") for x in self._names})
+
+
+def _answers(client: RelaySyncClient, cursors: Mapping[bytes, bytes]) -> dict[bytes, _Answer]:
+    """Return no answer for a topic that the token denies, and none without policies."""
+    assert isinstance(client, SourceClient)
+    found: dict[bytes, _Answer] = {}
+    try:
+        for topic, cursor in cursors.items():
+            if answer := _read(client, topic, cursor):
+                found[topic] = answer
+    except SyncRemoteError as error:
+        if not error.unimplemented:
+            raise
+    return found
+
+
+def unverified_versions(
+    options: SourceOptions, topics: Iterable[bytes]
+) -> tuple[dict[bytes, list[Version]], Faults]:
+    """Return the versions that relays show of each topic, whoever has signed them."""
+    cursors = dict.fromkeys(topics, b"")
+    answers, faults = ask_each(options, options.relays, lambda _, x: _answers(x, cursors))
+    found: dict[bytes, list[Version]] = {}
+    for of_relay in answers.values():
+        for topic, answer in of_relay.items():
+            versions = []
+            for document in answer.documents:
+                with suppress(PolicyError):  # a closure
+                    versions.append(Version.decode(document))
+            own = [each for each in versions if each.document.namespace_id == topic]
+            found.setdefault(topic, []).extend(
+                each for each in own[-_VERSIONS_MAX:] if each.document.verify()
+            )
+    return found, faults
 
 
 def await_policies(

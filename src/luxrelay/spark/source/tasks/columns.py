@@ -7,10 +7,9 @@ import pyarrow as pa
 from luxrelay.errors import ArchiveArgumentError
 from luxrelay.spark.jvm_errors import carry
 from luxrelay.spark.rows.fields import ENVELOPE_COLUMNS, KEY_COLUMNS
-from luxrelay.spark.rows.records import INDEX, ORDER, PACK_ID
+from luxrelay.spark.rows.records import INDEX, ORDER, PACK_ID, REFUSED
 from luxrelay.spark.rows.schema import EXCERPT, RAW
 from luxrelay.spark.source.options import SourceOptions
-from luxrelay.spark.source.relays.owners import REFUSED
 from luxrelay.spark.source.tasks.messages import MESSAGE_ROWS
 
 if TYPE_CHECKING:

@@ -13,11 +13,11 @@ import pyarrow.compute as pc
 
 from luxrelay.errors import ArchiveError
 from luxrelay.spark.rows.decode import check_batch, only
-from luxrelay.spark.rows.records import opened
+from luxrelay.spark.rows.records import REFUSED, opened
 from luxrelay.spark.rows.rules import ArchiveRules
 from luxrelay.spark.source.offsets import Span, joined
 from luxrelay.spark.source.options import SourceOptions
-from luxrelay.spark.source.relays.owners import REFUSED, RowScreen
+from luxrelay.spark.source.relays.owners import RowScreen
 from luxrelay.spark.source.relays.verifier import warn_of_bad_copy
 from luxrelay.spark.source.tasks.erased_records import ErasedRecords
 
@@ -37,7 +37,10 @@ MESSAGE_ROWS: Final = pa.schema(
     ]
 )
 """The columns; `messages` yields no topic, and the times as Unix milliseconds, like raw rows."""
-_DECODED: Final = [name for name in MESSAGE_ROWS.names if name != "topic"] + ["omitted"]
+_DECODED: Final = [
+    *(name for name in MESSAGE_ROWS.names if name != "topic"),
+    *("omitted", "sender_pub_key", "policy_hash"),
+]
 SEQUENCES_AT_ONCE: Final = 100_000
 """Sequences to give to one call of `messages`, which remembers an id for each."""
 _RENAMED: Final = {"payload": "blob", "namespace": "namespace_id", "parent": "parent_id"}
@@ -112,7 +115,7 @@ class _Copies:
                 ):
                     self._invalid.setdefault((name, seq), {})[relay] = reason
             good = checked.filter(pc.equal(checked["code"], 0))
-            good = _decoded(self._screen(good) if self._screen else good)
+            good = decoded(self._screen(good) if self._screen else good)
             good = opened(good)
             whole = good["payload"].is_valid()
             self._bare.append(good.filter(pc.invert(whole)))
@@ -155,7 +158,8 @@ def _slots(rows: pa.RecordBatch) -> Iterator[_Slot]:
     return zip(rows["namespace"].to_pylist(), rows["seq"].to_pylist(), strict=True)
 
 
-def _decoded(good: pa.RecordBatch) -> pa.RecordBatch:
+def decoded(good: pa.RecordBatch) -> pa.RecordBatch:
+    """Return valid checked rows, or rows of the archive, with the columns of messages."""
     made = {
         "sender": [address and address.hex() for address in good["sender_address"].to_pylist()],
     }

@@ -1,6 +1,6 @@
 """The partitions of a read, and the rows that each yields."""
 
-from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -27,6 +27,7 @@ from luxrelay.spark.source.relays.owners import (
     await_policies,
 )
 from luxrelay.spark.source.task_source import Planned, deliver, read_ahead
+from luxrelay.spark.source.tasks.decryption import TaskDecryption
 from luxrelay.spark.source.tasks.erased_records import (
     CutPacks,
     ErasedRecords,
@@ -177,7 +178,8 @@ def read_partition(
     found = _messages_of(task) if options.rows != "raw" else task.rows()
     if partition.from_ms or options.ending_ms is not None:
         found = (_within(rows, partition.from_ms, options.ending_ms or MAX_I64) for rows in found)
-    return spark_rows(options, found, columns, partition)
+    decryption = TaskDecryption(options, partition.policies, partition.names, _confirming(task))
+    return spark_rows(options, found, columns, partition, decryption)
 
 
 def spark_rows(
@@ -185,6 +187,7 @@ def spark_rows(
     found: Iterable[pa.RecordBatch],
     columns: pa.Schema,
     partition: RelayPartition,
+    decryption: TaskDecryption,
 ) -> Iterator[pa.RecordBatch]:
     """Yield raw rows, or the records of messages, with these columns."""
     names = {name.lower() for name in columns.names}
@@ -192,19 +195,29 @@ def spark_rows(
         if "blob" in names and EXCERPT not in names:
             is_strict = options.fail_on_data_loss and not options.pass_erasures
             report_dropped_excerpts(rows, is_strict=is_strict)
-        for each in [rows] if options.rows == "raw" else _records(rows, names, partition.repeats):
-            yield _shaped(each, columns, partition)
+        is_raw = options.rows == "raw"
+        for each in [rows] if is_raw else _records(rows, names, partition.repeats, decryption):
+            yield shaped(each, columns, partition)
+    decryption.report()
 
 
 def _records(
-    rows: pa.RecordBatch, names: set[str], repeats: pa.Array | None
+    rows: pa.RecordBatch, names: set[str], repeats: pa.Array | None, decryption: TaskDecryption
 ) -> Iterator[pa.RecordBatch]:
     needed = names | {"parent"} if "topic" in names else names
-    if repeats is None:
-        yield from records(rows, needed)
-        return
-    for each in records(rows, needed | {"content_id"}):
-        yield each.filter(pc.invert(pc.is_in(each["content_id"], repeats)))
+    with carried():
+        if repeats is None:
+            yield from records(rows, needed, decryption)
+            return
+        for each in records(rows, needed | {"content_id"}, decryption):
+            yield each.filter(pc.invert(pc.is_in(each["content_id"], repeats)))
+
+
+def _confirming(task: RelayTask) -> Callable[[], tuple[Policies, frozenset[str]]]:
+    """Return the call that waits for the relays which have not answered for the policies."""
+    options, part = task.options, task.partition
+    until_ms = part.awaited_ms if options.fail_on_data_loss else 0
+    return partial(await_policies, options, part.policies, part.absent, until_ms, Clock())
 
 
 def _messages_of(task: RelayTask) -> Iterator[pa.RecordBatch]:
@@ -214,13 +227,11 @@ def _messages_of(task: RelayTask) -> Iterator[pa.RecordBatch]:
 
     options, spans, screen = task.options, task.partition.spans, None
     if options.owners:
-        policies, absent = task.partition.policies, task.partition.absent
+        policies = task.partition.policies
         assert len(policies) == len(options.owners), "the planner has not set them"
-        until_ms = task.partition.awaited_ms if options.fail_on_data_loss else 0
-        confirm = partial(await_policies, options, policies, absent, until_ms, Clock())
         topics = options.parents or task.partition.topics
         screen = RowScreen(
-            policies, topics, confirm, NodeFetcher(options), marks=options.include_refused
+            policies, topics, _confirming(task), NodeFetcher(options), marks=options.include_refused
         )
     lenient = task.partition.lenient
     is_strict = options.fail_on_data_loss and not options.pass_erasures
@@ -246,7 +257,7 @@ def _within(rows: pa.RecordBatch, since_ms: int, until_ms: int) -> pa.RecordBatc
     return rows.filter(pc.fill_null(inside, fill_value=True))
 
 
-def _shaped(rows: pa.RecordBatch, columns: pa.Schema, partition: RelayPartition) -> pa.RecordBatch:
+def shaped(rows: pa.RecordBatch, columns: pa.Schema, partition: RelayPartition) -> pa.RecordBatch:
     """Return raw rows with these columns; a time beyond the year 9999 becomes its end."""
     arrays = []
     for column in columns:
