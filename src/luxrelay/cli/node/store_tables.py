@@ -16,6 +16,7 @@ from luxrelay.errors import InputError
 from luxrelay.node.store import RelayStore
 from luxrelay.node.store.tables.copying import all_entries, all_marks
 from luxrelay.node.store.tables.rows import KeyMarks
+from luxrelay.node.store.tables.start import TableStart
 from luxrelay.node.store.tables.topic_table import TableEntry
 
 TABLE_LINES: Final = "tableEntry", "tableKey"
@@ -29,6 +30,7 @@ def table_lines(
     for table in store.tables:
         if chosen not in {None, table.topic} or table.state.off_ms:
             continue
+        start = {"start": table.start.to_json()} if table.start.after_ms else {}
         for name, marks in all_marks(table) if with_state else ():
             yield {
                 "state": "tableKey",
@@ -36,6 +38,7 @@ def table_lines(
                 "keyHash": to_hex(name),
                 "erasedUpTo": to_hex(marks.floor),
                 "repeats": [list(map(to_hex, each)) for each in marks.repeats],
+                **start,
             }
         for entry in all_entries(table):
             yield {
@@ -44,6 +47,7 @@ def table_lines(
                 "header": to_hex(entry.header.encode()),
                 "excerpt" if entry.is_excerpt else "blob": to_hex(entry.content),
                 "records": f"{entry.records:x}",
+                **start,
             }
 
 
@@ -57,12 +61,14 @@ class ImportedTables:
         self._believed = believed
         self._entries: defaultdict[str, list[TableEntry]] = defaultdict(list)
         self._marks: defaultdict[str, list[tuple[bytes, KeyMarks]]] = defaultdict(list)
+        self._starts: dict[str, TableStart] = {}
         self._size_bytes = 0
 
     def take(self, line: dict[str, Any]) -> None:
         """Take a line; raises `LuxRelayError` if it is malformed or forged."""
         try:
             topic = topic_namespace(name := line["topic"])
+            self._starts[name] = TableStart.from_json(line.get("start", [0, 0]))
             if line["state"] == "tableKey":
                 marks = _marks(line)
                 self._marks[name] += [marks] * self._believed
@@ -85,8 +91,9 @@ class ImportedTables:
         entries, marks = self._entries, self._marks
         for name in entries.keys() | marks.keys():
             self._store.topic_rows.restore([name])
+            start = self._starts.pop(name)
             self._store.tables.restore(
-                name, entries.pop(name, ()), marks.pop(name, ()), self._now_ms
+                name, entries.pop(name, ()), marks.pop(name, ()), start, self._now_ms
             )
         self._size_bytes = 0
 

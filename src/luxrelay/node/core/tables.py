@@ -35,6 +35,8 @@ _ROUND_S: Final = 0.5
 _CUT_S: Final = 5.0
 """A sparse entry of a busy table is often gone by then."""
 _NAMES_LOOKED: Final = 1024
+_PROVISIONAL_MS: Final = 5_000
+"""How long the readers of a new table wait for a peer to say which older messages may enter."""
 
 
 class TableSettings(NamedTuple):
@@ -91,6 +93,8 @@ class TableService:
         with self._tables.gate.passage():
             if (table := self._table(name)) is None:
                 return self._answer(name, FeedPage(restart=bool(cursor)))
+            if self._awaits_peers(table):
+                return self._answer(name, FeedPage(restart=bool(cursor), more=True))
             is_current = self._advance(table)
             page = self._served(read_feed(table, cursor))
         page.more |= not (is_current and self._tables.is_settled(table, 0))
@@ -101,9 +105,13 @@ class TableService:
         with self._tables.gate.passage():
             if (table := self._table(name)) is None:
                 return self._answer(name, FeedPage())
-            if not self._advance(table):
+            if self._awaits_peers(table) or not self._advance(table):
                 raise GatewayError("the table is being built", where=name, code="gateway.busy")
             return self._answer(name, self._served(read_key(table, key)))
+
+    def _awaits_peers(self, table: TopicTable) -> bool:
+        is_new = 0 <= self._clock_ms() - table.opened_ms < _PROVISIONAL_MS
+        return is_new and table.is_provisional and bool(self._membership.cluster)
 
     def _served(self, page: FeedPage) -> FeedPage:
         is_logged = partial(self._tables.is_logged, now_ms=self._clock_ms())

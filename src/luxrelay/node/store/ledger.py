@@ -235,12 +235,14 @@ class Ledger:
         spans = self.released.within(state.namespace_id, seq, seq)
         return any(timestamp <= span.newest_ms for span in spans)
 
-    def evicted_ms(self, topic: NamespaceId) -> int:
-        """Return a date after which a topic has evicted or released nothing; 0 if it never has."""
+    def lost_ms(self, topic: NamespaceId) -> int:
+        """Return the newest date that a topic has lost for its age or for room; 0 for none."""
         times = filter(None, (self.deletions.times.get((topic, by)) for by in AcceptedBy))
-        newest_ms = max((each.expired_ms for each in times), default=0)
-        lanes = list(self.states.values()) if newest_ms else []
-        return newest_ms if any(x.evicted and x.parent == topic for x in lanes) else 0
+        dates = [each.expired_ms for each in times]
+        # Once a topic has no listed lane, its times have joined those of its whole pattern.
+        if forgotten := self.horizons.last_forgotten(self.slices.database, topic):
+            dates.append(forgotten.newest_timestamp)
+        return max(dates, default=0)
 
     def tree_nodes(self) -> list[bytes]:
         """Return a snapshot of the level-1 hashes; writers wait only for a copy, not the hashing.

@@ -66,7 +66,8 @@ class TableCopies:
             case {"since": int(revision)}:
                 return self._changed(peer, revision)
             case {"topic": str(name), "cursor": str(cursor)}:
-                return wire.listing_json(self._listing(peer, name, bytes.fromhex(cursor)))
+                lost_ms = int(request.get("lostMs", 0))
+                return self._listing(peer, name, bytes.fromhex(cursor), lost_ms)
             case {"topic": str(name), "numbers": list(numbers)}:
                 if (table := self._given(peer, name)) is None:
                     return wire.entries_json([], len(numbers))
@@ -91,18 +92,34 @@ class TableCopies:
             "more": len(changed) > len(listed),
         }
 
-    def _listing(self, peer: bytes, name: str, cursor: bytes) -> feed.FeedPage:
+    def _listing(self, peer: bytes, name: str, cursor: bytes, lost_ms: int) -> dict[str, Any]:
+        own_lost_ms = self.loss_for(peer, name)
         if (table := self._given(peer, name)) is None:
-            return feed.FeedPage()
+            return wire.listing_json(feed.FeedPage(), None, own_lost_ms)
         with self._tables.gate.passage():
+            # First, or the peer would adopt a start that its own loss is about to raise.
+            if lost_ms and peer in self._membership.cluster:
+                self._tables.take_loss(table, peer, lost_ms)
             is_current = self._tables.advance(table, self._clock_ms())
             page = feed.read_feed(table, cursor, is_listing=True)
         page.more |= not is_current
         if self._membership.is_partner(peer):
             page.marks = []
-        return page
+        return wire.listing_json(page, table.start, own_lost_ms)
+
+    def loss_for(self, peer: bytes, name: str) -> int:
+        """Return the ``lostMs`` that a peer is told of a topic."""
+        if peer not in self._membership.cluster:
+            return 0
+        with self._tables.gate.passage():
+            return self._tables.loss_to_report(topic_namespace(name))
 
     # Taking.
+
+    def awaiting(self, peer: bytes) -> list[str]:
+        """Return the new tables that have to ask a peer for its losses; it does not block."""
+        tables = self._tables if peer in self._membership.cluster else ()
+        return [each.state.name for each in tables if self._tables.awaits(each, peer)]
 
     def wants(self, peer: bytes, name: str) -> bool:
         """Return whether this relay takes a peer's table of a topic; it does not block."""
@@ -124,20 +141,31 @@ class TableCopies:
             del lacking[name]
 
     def lacking(self, peer: bytes, name: str, listing: wire.Listing) -> list[int]:
-        """Take a page's erased keys, and return the numbers of the entries to fetch."""
-        if not (listing.entries or listing.erased):
-            return []
+        """Take a page's start and erased keys; return the numbers of the entries to fetch."""
         tables, now_ms = self._tables, self._clock_ms()
+        topic = topic_namespace(name)
+        is_empty = not (listing.entries or listing.erased)
+        if is_empty and topic not in tables:
+            return []
+        is_believed = peer in self._membership.cluster
         with tables.gate.passage():
-            table = tables.open(topic_namespace(name), name)
+            table = tables.open(topic, name)
+            if listing.start is not None:
+                tables.take_start(table, listing.start, is_believed=is_believed)
+            if is_believed:
+                tables.take_loss(table, peer, listing.lost_ms)
+            if is_empty:
+                return []
             has_log = tables.advance(table, now_ms)
-            if peer in self._membership.cluster:
+            if is_believed:
                 # It may have withdrawn a repeat, whose original another peer has listed before.
                 table.peer_restarts += listing.restart
                 tables.take_floors(table, listing.erased, now_ms)
             lacking = [x for x in listing.entries if x.records & ~table.kept_of(x.content_id)]
             # What the log has whole was folded, and newer records have replaced it since.
-            is_logged = partial(tables.is_logged, now_ms=now_ms)
+            # A table reads the log only from its last loss on.
+            after_ms = tables.early_loss_ms(topic)
+            is_logged = partial(tables.is_logged, now_ms=now_ms, after_ms=after_ms)
             numbers = [x.number for x in lacking if not (has_log and is_logged(x.content_id))]
         self._names.learn([name])
         return numbers

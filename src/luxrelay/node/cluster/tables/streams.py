@@ -243,6 +243,8 @@ class TableStreams:
     async def _compare_all(self, stream: RelayStream, state: _Peer) -> bool:
         """Give each table a turn; return whether one has more to read."""
         peer, fault, has_more = stream.peer, "", False
+        for name in self._copies.awaiting(peer):  # also a peer without a table may know a loss
+            state.tables.setdefault(name, _Followed()).is_due = True
         for name, followed in list(state.tables.items()):
             why = ""
             if not self._copies.wants(peer, name):
@@ -281,7 +283,11 @@ class TableStreams:
     ) -> int:
         """Fetch what is lacking of the next listing; return how many pages were new traffic."""
         copies, peer, followed = self._copies, stream.peer, state.tables[name]
-        listing = wire.listing_of(await self._call(stream, topic=name, cursor=followed.cursor))
+        lost_ms = 0
+        if not followed.cursor:
+            lost_ms = await self._work.wait_and_run(partial(copies.loss_for, peer, name))
+        answer = await self._call(stream, topic=name, cursor=followed.cursor, lostMs=lost_ms)
+        listing = wire.listing_of(answer)
         followed.taken.intersection_update(listing.entries)
         untaken = listing._replace(entries=[x for x in listing.entries if x not in followed.taken])
         numbers = await self._work.wait_and_run(partial(copies.lacking, peer, name, untaken))

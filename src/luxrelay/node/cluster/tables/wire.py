@@ -5,11 +5,14 @@ request                    answer
 =========================  ====================================================================
 ``since``: a revision      ``tables``: the names of those that have changed after it;
                            ``revision``; ``more``
-``topic``, ``cursor``      ``entries``: number, content id and records of each; ``erased``;
-                           ``cursor``; ``restart``; ``more``
+``topic``, ``cursor``,     ``entries``: number, content id and records of each; ``erased``;
+``lostMs``                 ``cursor``; ``restart``; ``more``; ``start``; ``lostMs``
 ``topic``, ``numbers``     ``entries``: header, content, whether that is an excerpt, and
                            records; ``looked``: how many of the numbers that answers
 =========================  ====================================================================
+
+``start`` is a `TableStart`, or null without a table. ``lostMs`` is the newest date that the
+sender's log had lost when its table began, and 0 for a partner. Relays of 0.9.0 send neither.
 """
 
 from base64 import b64decode, b64encode
@@ -23,6 +26,7 @@ from luxrelay.bus.tables.keyed import KEY_HASH_BYTES, ORDER_BYTES
 from luxrelay.bus.tables.page import parse_bitmap
 from luxrelay.errors import HeaderError
 from luxrelay.node.store.tables.feed import FeedEntry, FeedPage
+from luxrelay.node.store.tables.start import TableStart
 from luxrelay.node.store.tables.topic_table import TableEntry
 
 TABLES: Final = "/lux/relay/tables/1.0.0"
@@ -51,9 +55,11 @@ class Listing(NamedTuple):
     cursor: str
     restart: bool
     more: bool
+    start: TableStart | None
+    lost_ms: int
 
 
-def listing_json(page: FeedPage) -> dict[str, Any]:
+def listing_json(page: FeedPage, start: TableStart | None, lost_ms: int) -> dict[str, Any]:
     """Return the answer that `listing_of` reads."""
     return {
         "entries": [
@@ -64,6 +70,8 @@ def listing_json(page: FeedPage) -> dict[str, Any]:
         "restart": page.restart,
         "cursor": page.cursor.hex(),
         "more": page.more,
+        "start": None if start is None else start.to_json(),
+        "lostMs": lost_ms,
     }
 
 
@@ -75,7 +83,11 @@ def listing_of(answer: Any) -> Listing:
     ]
     erased = [(from_hex(x, KEY_HASH_BYTES), from_hex(y, ORDER_BYTES)) for x, y in answer["erased"]]
     flags = answer["restart"] is True, answer["more"] is True
-    return Listing(entries, erased, str(answer["cursor"]), *flags)
+    # A table of 0.9.0 has no start, and all its entries count.
+    stated = answer.get("start", [0, 0] if entries else None)
+    start = None if stated is None else TableStart.from_json(stated)
+    lost_ms = int(answer.get("lostMs", 0))
+    return Listing(entries, erased, str(answer["cursor"]), *flags, start, lost_ms)
 
 
 def entries_json(entries: Sequence[FeedEntry], looked: int) -> dict[str, Any]:

@@ -6,6 +6,7 @@ The first byte of a key gives its kind, and the topic's id (20) follows:
 kind            rest of the key                        value
 ====  ========  =====================================  ========================================
 t     state                                            `TableState`, as JSON
+s     start                                            `TableStart`
 e     feed      number (6)                             `EntryRow`; or 0x00 and the hash of a
                                                        key whose `KeyRow` has marks
 b     contents  number (6)                             the entry's blob, or its excerpt
@@ -36,6 +37,7 @@ from luxrelay.bus.tables.keyed import ORDER_BYTES
 from luxrelay.errors import StoreError
 
 STATE: Final = b"t"
+START: Final = b"s"
 FEED: Final = b"e"
 CONTENTS: Final = b"b"
 NUMBERS: Final = b"c"
@@ -45,7 +47,7 @@ PARKED: Final = b"w"
 SPARSE: Final = b"x"
 STALE: Final = b"y"
 INTENT: Final = b"u"
-KINDS: Final = STATE, FEED, CONTENTS, NUMBERS, KEYS, IDS, PARKED, SPARSE, STALE, INTENT
+KINDS: Final = STATE, START, FEED, CONTENTS, NUMBERS, KEYS, IDS, PARKED, SPARSE, STALE, INTENT
 
 NUMBER_BYTES: Final = 6
 MARK: Final = b"\x00"

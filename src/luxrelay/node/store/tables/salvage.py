@@ -13,6 +13,7 @@ from luxrelay.node.store import layout
 from luxrelay.node.store.rocks import Database, RocksTable
 from luxrelay.node.store.tables import rows
 from luxrelay.node.store.tables.rows import NUMBER_BYTES, EntryRow, KeyRow, TableState
+from luxrelay.node.store.tables.start import TableStart
 from luxrelay.node.store.tables.topic_table import TableEntry, TopicTable
 from luxrelay.node.store.tables.upkeep import TableUpkeep
 from luxrelay.node.store.tables.write import WriteTerms
@@ -46,7 +47,10 @@ def salvage_tables(database: Database, fresh: Database) -> int:
                     raise
                 damage.append(end)
         if table.last or topic in found:
-            table.save(table.state, fresh.batch())
+            start = TableStart()
+            with suppress(StoreError):  # the peers have it too
+                start = TableStart.decode(old.get(table.key(rows.START)))
+            table.save_start(start, table.state)
     return len(damage)
 
 

@@ -11,7 +11,7 @@ large steps, which any read completes, so a read sees all that was acknowledged 
 *A table without its setting* still takes the changes and deletions of its keys. So it can go on
 when the setting returns, and a relay that was away meanwhile brings no old value back.
 *An expired message never enters a table*, since its deletion may be gone from every log.
-Likewise a table begins after the last eviction, which may take a deletion and leave its value.
+A table begins after the last loss, which may take a deletion and leave its value (`start`).
 *Nothing here is synced.* What a crash loses is folded again, or read again from the log.
 
 Source: docs/explanation/store.md.
@@ -44,6 +44,7 @@ from luxrelay.node.store.reading.topic_order import keys_from
 from luxrelay.node.store.rocks import Database
 from luxrelay.node.store.tables import rows
 from luxrelay.node.store.tables.rows import KeyMarks, TableState
+from luxrelay.node.store.tables.start import HEARING_MS, TableStart
 from luxrelay.node.store.tables.topic_table import EPOCH_BYTES, TableEntry, TopicTable
 from luxrelay.node.store.tables.upkeep import STEP_BYTES, STEP_ENTRIES, TableUpkeep
 from luxrelay.node.store.tables.write import WriteTerms
@@ -55,6 +56,7 @@ WAITING_BYTES_MAX: Final = 16 * 1024 * 1024
 OFF_MS_MAX: Final = 7 * 86_400_000
 """A table outlasts the loss of its setting for so long, since that may be a mistake."""
 _LOG_ROWS: Final = 256
+_RECENT_MS: Final = 5_000
 _MERGE_RULE: Final = "one record of a key;"
 """Entries that were stored under another rule are judged again, which frees what this one drops."""
 
@@ -190,8 +192,8 @@ class TopicTables:
                 raise StoreError(TOO_MANY, where=name, hint="use fewer topics", code="store.full")
             if layout.TABLES not in self.database.names:
                 self.database.create(layout.TABLES)
-            table = self._new(topic, TableState(name, reread=self._log_start(topic)))
-            table.save(table.state, self.database.batch())
+            table = self._new(topic, TableState(name))
+            self._begin(table)
             self._tables[topic] = table
             self.in_use = True
         self.note_change(table)
@@ -233,14 +235,77 @@ class TopicTables:
             is_outdated = now_ms - table.state.off_ms > OFF_MS_MAX
             if is_outdated or (missed and not self.is_logged(missed, now_ms)):
                 table.clear()
-            state = replace(table.state, off_ms=0, missed="", reread=self._log_start(table.topic))
-            table.save(state, self.database.batch())
+            if table.is_empty:
+                self._begin(table)
+            else:
+                state = replace(table.state, off_ms=0, missed="", reread=self._log_start(table))
+                table.save(state, self.database.batch())
         self.note_change(table)
 
-    def _log_start(self, topic: NamespaceId) -> str:
-        """Return the order, in hex, from which the log lacks no evicted message of a topic."""
-        evicted_ms = self._parts()[0].evicted_ms(topic)
-        return (evicted_ms + 1).to_bytes(8).hex() if evicted_ms else ""
+    # The start.
+
+    def _begin(self, table: TopicTable) -> None:
+        """Give an empty table its start, and have it read the log."""
+        ledger, now_ms = self._parts()[0], self.rules.clock_ms()
+        start = TableStart.at(now_ms, ledger.lost_ms(table.topic))
+        first = keys_from(ledger.slices, table.topic, b"", _LOG_ROWS, now_ms)[0][:1]
+        oldest_ms = min(map(order_ms, first), default=now_ms)
+        # Only an import or a restore keeps a message so long, and the operator wants it back.
+        is_restored = oldest_ms < now_ms - self.config.ttl_ms_of(table.topic, table.state.name)
+        if is_restored and not self.early_loss_ms(table.topic):
+            start = TableStart()
+        state = replace(table.state, off_ms=0, missed="", reread=self._log_start(table))
+        table.save_start(start, state)
+        table.opened_ms = now_ms
+        table.heard = set()
+        # A relay that has just got all these messages has missed none between them.
+        table.is_provisional = oldest_ms < max(ledger.horizons.opened_ms, now_ms - _RECENT_MS)
+
+    def _log_start(self, table: TopicTable) -> str:
+        """Return the order, in hex, from which the log has lost no message of a table's topic."""
+        lost_ms = self.early_loss_ms(table.topic)
+        return (lost_ms + 1).to_bytes(8).hex() if lost_ms else ""
+
+    def early_loss_ms(self, topic: NamespaceId) -> int:
+        """Return the newest date that the log has lost, or 0 if all older messages have expired."""
+        return self._if_early(topic, self._parts()[0].lost_ms(topic))
+
+    def _if_early(self, topic: NamespaceId, lost_ms: int) -> int:
+        return lost_ms if lost_ms > self.rules.clock_ms() - self.config.ttl_ms_of(topic) else 0
+
+    def loss_to_report(self, topic: NamespaceId) -> int:
+        """Return `early_loss_ms` as of the beginning of the topic's table, if it has one."""
+        if (table := self.find(topic)) is None or table.state.off_ms:
+            return self.early_loss_ms(topic)
+        return self._if_early(topic, max(table.start.lost_ms, table.start.after_ms))
+
+    def awaits(self, table: TopicTable, peer: bytes) -> bool:
+        """Return whether a table has yet to hear what a peer's log has lost; reads no disk."""
+        is_new = table.opened_ms and self.rules.clock_ms() - table.opened_ms < HEARING_MS
+        return bool(is_new) and not table.state.off_ms and peer not in table.heard
+
+    def take_loss(self, table: TopicTable, peer: bytes, lost_ms: int) -> None:
+        """Take the word of a peer of the cluster for its `loss_to_report`."""
+        with table.lock:
+            if self.awaits(table, peer) and table.start.begun_ms == table.opened_ms:
+                self._restart(table, table.start.with_loss(lost_ms))
+            table.heard.add(peer)
+            table.is_provisional = False
+
+    def take_start(self, table: TopicTable, other: TableStart, *, is_believed: bool) -> None:
+        """Merge the start of another table of the topic."""
+        with table.lock:
+            self._restart(table, table.start.merged(other, is_believed=is_believed))
+
+    def _restart(self, table: TopicTable, start: TableStart) -> None:
+        """Give a table another start; judging its entries then drops those before it."""
+        if start == table.start:
+            return
+        state = table.state
+        if start.after_ms < table.start.after_ms:
+            state = replace(state, reread=self._log_start(table))
+        table.save_start(start, state)
+        self.note_change(table)
 
     def note_change(self, table: TopicTable) -> None:
         """Report that a table's feed has grown, or has begun again."""
@@ -265,7 +330,7 @@ class TopicTables:
             id_window_ms=self.rules.id_window_ms,
             ttl_ms=self.config.ttl_ms_of(table.topic, table.state.name),
             quota_bytes=self.quota_of(table.topic),
-            deleted_ms=self.rules.deleted_ms(table.topic),
+            deleted_ms=self._excluded_ms(table),
             takes_new_keys=not table.state.off_ms,
         )
         with table.lock:
@@ -300,7 +365,7 @@ class TopicTables:
 
     def advance(self, table: TopicTable, now_ms: int) -> bool:
         """Fold what waits, with a step of any longer work; return whether the table is current."""
-        policies = self._terms_text(table.topic)
+        policies = self._terms_text(table)
         if not self.is_settled(table, now_ms):
             with self._step(table, now_ms) as upkeep:
                 if table.state.judged_by != policies:
@@ -314,13 +379,17 @@ class TopicTables:
 
     def is_settled(self, table: TopicTable, now_ms: int) -> bool:
         """Return whether a table needs nothing but folding; reads no disk."""
-        is_judged = table.state.judged_by == self._terms_text(table.topic)
+        is_judged = table.state.judged_by == self._terms_text(table)
         return is_judged and table.state.reread is None and table.due_ms > now_ms
 
-    def _terms_text(self, topic: NamespaceId) -> str:
+    def _excluded_ms(self, table: TopicTable) -> int:
+        return max(self.rules.deleted_ms(table.topic), table.start.after_ms)
+
+    def _terms_text(self, table: TopicTable) -> str:
         """Return a text that changes whenever the entries have to be judged again."""
-        deleted_ms = self.rules.deleted_ms(topic)
-        return _MERGE_RULE + self.rules.policies(topic) + f" after {deleted_ms}" * bool(deleted_ms)
+        after_ms = self._excluded_ms(table)
+        policies = self.rules.policies(table.topic)
+        return _MERGE_RULE + policies + f" after {after_ms}" * bool(after_ms)
 
     def cut(self, table: TopicTable, now_ms: int) -> bool:
         """Cut some entries of which half is replaced; return whether more may follow."""
@@ -372,10 +441,10 @@ class TopicTables:
         """Return whether the log has a message of a topic."""
         return bool(keys_from(self._parts()[0].slices, topic, b"", 1, 0)[0])
 
-    def is_logged(self, content_id: ContentId, now_ms: int) -> bool:
-        """Return whether the log serves a message with its whole blob."""
+    def is_logged(self, content_id: ContentId, now_ms: int, after_ms: int = -1) -> bool:
+        """Return whether the log serves a message with its whole blob, dated after a time."""
         found = read_contents(self._parts()[0].slices, self.config, [content_id], now_ms)[0]
-        return any(each.blob is not None for each in found)
+        return any(x.blob is not None and x.header.timestamp > after_ms for x in found)
 
     def logged(self, content_ids: Sequence[ContentId]) -> list[TableEntry]:
         """Return those of some messages that the log has with their payloads."""
@@ -409,11 +478,16 @@ class TopicTables:
         name: str,
         entries: Sequence[TableEntry],
         marks: Sequence[tuple[bytes, KeyMarks]],
+        start: TableStart,
         now_ms: int,
     ) -> None:
         """Merge verified entries of a backup; the relay judges them when it starts."""
         with self.gate.passage():
+            is_new = topic_namespace(name) not in self
             table = self.open(topic_namespace(name), name)
+            if is_new:
+                table.save_start(start, table.state)
+            self.take_start(table, start, is_believed=False)
             self._mark(table, marks, now_ms)
             with self.appending, table.lock:
                 table.append(entries, self.database.batch())

@@ -16,6 +16,7 @@ from luxrelay.node.store.locks import FairLock
 from luxrelay.node.store.rocks import Database, RowBatch
 from luxrelay.node.store.tables import rows
 from luxrelay.node.store.tables.rows import EntryRow, TableState, number_bytes
+from luxrelay.node.store.tables.start import TableStart
 
 EPOCH_BYTES: Final = 8
 ALL_RECORDS: Final = (1 << RECORDS_MAX) - 1
@@ -75,6 +76,13 @@ class TopicTable:
         self.database = database
         self.topic = topic
         self.state = state
+        self.start = TableStart.decode(self.get(rows.START, b""))
+        self.opened_ms = 0
+        """When it began, if that was in this process."""
+        self.heard: set[bytes] = set()
+        """The peers of the cluster that have said since what their logs had lost."""
+        self.is_provisional = False
+        """It has begun with older messages, and no peer has said yet which of them may enter."""
         self.lock = FairLock()
         self.epoch = new_epoch()
         """Cursors hold only while it stays. A restored store would use numbers a second time."""
@@ -178,9 +186,17 @@ class TopicTable:
         with self._numbering:
             self.waiting_bytes -= folded_bytes
 
+    def save_start(self, start: TableStart, state: TableState) -> None:
+        """Write a new start with a new state."""
+        batch = self.database.batch()
+        batch.put(layout.TABLES, self.key(rows.START), start.encode())
+        self.save(state, batch)
+        self.start = start
+
     def clear(self, off_ms: int = 0) -> None:
         """Delete all its rows but a new state; nobody may append meanwhile."""
         batch = self._without_rows()
+        batch.put(layout.TABLES, self.key(rows.START), self.start.encode())
         self.save(TableState(self.state.name, self.last, off_ms=off_ms), batch, self.waiting_bytes)
         self.due_ms = rows.NEVER_MS
         self.withdraw()

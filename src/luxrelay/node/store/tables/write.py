@@ -65,7 +65,7 @@ class WriteTerms:
     ttl_ms: int
     quota_bytes: int
     deleted_ms: int = 0
-    """Records up to this time belong to a topic of the same name that was deleted."""
+    """Records up to this time are of a deleted topic of the name, or before the table's start."""
     takes_new_keys: bool = True
 
 
@@ -263,7 +263,7 @@ class TableWrite:
         for name, stored in zip(names, self._table.get_many(rows.KEYS, names), strict=True):
             records = offered.get(name, [])
             if stored is None and not self._terms.takes_new_keys:
-                records = []
+                records = self._deletions_among(records)
             if stored is None and len(records) == 1 and name not in marked:  # a new key
                 _, index, entry = records[0]
                 entry.row.kept |= 1 << index
@@ -279,6 +279,15 @@ class TableWrite:
                 self._batch.delete(layout.TABLES, prefix + name)
             elif after != before:
                 yield prefix + name, after.encode()
+
+    def _deletions_among(self, records: list[_Record]) -> list[_Record]:
+        """Return those that a table without its setting takes of a key that it lacks.
+
+        The key's value may still be in a log when the setting returns, and its deletion evicted.
+        """
+        if 2 * self.state.size_bytes >= self._terms.quota_bytes:
+            return []
+        return [each for each in records if each[2].by_index[each[1]][3]]
 
     def _count_keys(self, more: int) -> None:
         self.state.keys += more
