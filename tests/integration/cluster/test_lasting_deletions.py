@@ -2,6 +2,7 @@
 
 import shutil
 from contextlib import closing
+from random import Random
 
 import pytest
 from clusters import Cluster
@@ -61,6 +62,40 @@ def test_a_restored_relay_serves_nothing_deleted_while_another_is_down(relays, e
 
 
 @pytest.mark.parametrize("relays", [2], indirect=True)
+def test_an_open_table_loses_the_values_of_a_deleted_topic(relays):
+    with Client(relays.relay(1)) as client:
+        for topic in ROOM, TRUCK, VAN:
+            relays.run(1, "topic", "set", topic, "--keep-latest")
+            client.publish(topic, "old", key="a")
+        with client.table(ROOM) as named, client.table(TRUCK) as matched, client.table(VAN) as off:
+            relays.run(1, "topic", "set", VAN, "--no-keep-latest", "--yes", **ERASING)
+            for topic in ROOM, TRUCK:
+                relays.run(1, "topic", "delete", topic, "--yes", **ERASING)
+            relays.eventually(lambda: not (named or matched), WAIT_S)
+            assert list(off) == ["a"]
+
+
+@pytest.mark.parametrize("relays", [2], indirect=True)
+@pytest.mark.long
+def test_a_late_table_shows_no_value_whose_deletion_a_wiped_relay_never_had(relays):
+    relays.run(1, "topic", "create", TRUCK, "--quota", "1MiB", "--when-full", "evict")
+    with Client(relays.relay(1), replicas=2) as quiet, Client(relays.relay(1), replicas=2) as busy:
+        quiet.publish(TRUCK, "deleted", key="a")
+        busy.delete(TRUCK, "a")
+        for number in range(15):  # the largest lane is evicted first
+            busy.publish(TRUCK, Random(number).randbytes(100_000))
+        quiet.publish(TRUCK, "current", key="b")
+    relays.destroy(2)
+    relays.start(2)
+    assert b"deleted" in relays.readable(2, TRUCK)
+
+    relays.run(2, "topic", "set", TRUCK, "--keep-latest")
+    for number in 2, 1:
+        with Client(relays.relay(number)) as client, client.table(TRUCK) as table:
+            relays.eventually(lambda: list(table) == ["b"], WAIT_S)
+
+
+@pytest.mark.parametrize("relays", [2], indirect=True)
 def test_a_deletion_frees_the_parked_keys_and_the_ids_of_a_group(relays):
     group = Group("billing", ordered="key")
     with Client(relays.relay(1)) as client, client.subscribe(TRUCK, group=group) as jobs:
@@ -69,6 +104,7 @@ def test_a_deletion_frees_the_parked_keys_and_the_ids_of_a_group(relays):
         client.publish(TRUCK, "fails", key="b")
         jobs.receive(WAIT_S).reject("bad")
         relays.eventually(lambda: relays.readable(1, f"{TRUCK}/dead-letters"), WAIT_S)
+        assert relays.described(1, f"{TRUCK}/dead-letters")["usedBytes"] > 0
 
         relays.run(1, "topic", "delete", TRUCK, "--yes", **ERASING)
         client.publish(TRUCK, "same id", key="a", id="1")
@@ -214,8 +250,16 @@ def test_an_import_brings_nothing_deleted_back(relays):
     relays.start(2)
     relays.run(1, "topic", "set", ROOM, "--retention", "1s", "--yes", **ERASING)
     relays.run(1, "topic", "delete", TRUCK, "--yes", **ERASING)
+    changes = (data / "changes.json").read_bytes()
     relays.destroy(2)
     assert "3 messages stored" in run_command("store", "import", data, export).stdout
+
+    (informed := relays.folder / "informed").mkdir()
+    (informed / "changes.json").write_bytes(changes)
+    done = run_command("store", "import", informed, export)
+    # The retention's cut-off covers a message only if that was a second old by then.
+    assert done.stdout.startswith(("1 messages stored", "2 messages stored"))
+    assert "messages stay deleted" in done.stderr
     relays.start(2)
     for number in 2, 1:
         assert [relays.readable(number, x) for x in (ROOM, TRUCK, VAN)] == [[], [], [b"on"]]

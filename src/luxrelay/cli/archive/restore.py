@@ -112,6 +112,7 @@ def _restore(arguments: argparse.Namespace) -> int:
     from luxrelay.archive.query.reader import ArchiveReader  # noqa: PLC0415  with the extra only
     from luxrelay.archive.rows.schema import TOPICS  # noqa: PLC0415  as above
     from luxrelay.archive.upkeep.recovery import restore  # noqa: PLC0415  as above
+    from luxrelay.node.changes.deleting import count_deleted  # noqa: PLC0415  of the extra node
     from luxrelay.node.cluster.erasure.order_file import ORDERS_FILE, OrderFile  # noqa: PLC0415  of the extra node
     from luxrelay.node.folder import STORE_FOLDER, complete_folder  # noqa: PLC0415  of the extra node
     from luxrelay.node.store import RelayStore  # noqa: PLC0415  of the extra node
@@ -138,7 +139,10 @@ def _restore(arguments: argparse.Namespace) -> int:
             progress=lambda read: progress.update(f"{read:,} messages read"),
             stay_ms=0 if arguments.days else span,
         )
+        deleted = count_deleted(store, arguments.store.parent, now_ms)
     progress.close()
+    if deleted:
+        print(f"{deleted:,} messages stay deleted, by the cluster's changes", file=sys.stderr)
     if done.expired:
         hint = "to restore them, name a new folder and raise --days"
         print(f"{done.expired:,} messages were too old and left out; {hint}", file=sys.stderr)
@@ -148,7 +152,7 @@ def _restore(arguments: argparse.Namespace) -> int:
         arguments,
         {
             "read": done.read,
-            "stored": done.stored,
+            "stored": done.stored - deleted,
             "surplusOfContestedSlots": done.surplus,
             "refused": done.refused,
             "expired": done.expired,

@@ -130,7 +130,8 @@ def _put(
 
 
 def _import(arguments: argparse.Namespace) -> int:
-    from luxrelay.node.core.topics.policy_store import read_histories  # noqa: PLC0415  it loads gRPC
+    from luxrelay.node.changes.deleting import count_deleted  # noqa: PLC0415  it loads gRPC
+    from luxrelay.node.core.topics.policy_store import read_histories  # noqa: PLC0415  as above
 
     folder, now_ms = arguments.folder / STORE_FOLDER, time.time_ns() // 1_000_000
     source, refused = str(arguments.file), Refusals()
@@ -145,6 +146,7 @@ def _import(arguments: argparse.Namespace) -> int:
             _check_version(parse_json(first), source)
         store = stack.enter_context(RelayStore.open(folder, tool_config(), now_ms=now_ms))
         store.eraser.enforce(orders)
+        deleted_before = count_deleted(store, arguments.folder, now_ms)
         state = ImportedState(store, believed=arguments.with_state)
         tables = ImportedTables(store, arguments.bound, now_ms, believed=arguments.with_state)
         names: list[object] = []
@@ -169,6 +171,8 @@ def _import(arguments: argparse.Namespace) -> int:
             progress.update(f"{outcomes.total():,} messages read")
         tables.write()
         state.write()
+        deleted = max(0, count_deleted(store, arguments.folder, now_ms) - deleted_before)
+    outcomes[PutOutcome.STORED] -= deleted
     progress.close()
     print(complete_folder(arguments.folder), state.summary(), sep="\n", file=sys.stderr)
     for line in refused.named:
@@ -195,6 +199,8 @@ def _import(arguments: argparse.Namespace) -> int:
         )
     if erased := outcomes[PutOutcome.ERASED]:
         print(f"{erased:,} erased messages were left out", file=sys.stderr)
+    if deleted:
+        print(f"{deleted:,} messages stay deleted, by the cluster's changes", file=sys.stderr)
     if expired := outcomes[PutOutcome.EXPIRED]:
         hint = "to restore them, import into a new folder with a --ttl-hours that covers their age"
         print(f"{expired:,} messages have expired and were left out; {hint}", file=sys.stderr)

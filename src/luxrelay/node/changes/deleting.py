@@ -1,12 +1,15 @@
 """Makes a relay's store obey the deletions that are in force; the functions block."""
 
 from contextlib import suppress
+from pathlib import Path
 
 from luxrelay.bus import NamespaceId, topic_namespace
 from luxrelay.bus.changes.change import TIME_MAX_MS
 from luxrelay.errors import GatewayError
 from luxrelay.node.changes.effective import EffectiveTopics
+from luxrelay.node.changes.file import read_changes
 from luxrelay.node.changes.reductions import StoredTopics
+from luxrelay.node.config.loading import parse_config
 from luxrelay.node.core.topics.hosted import HostedNamespaces
 from luxrelay.node.store import RelayStore
 from luxrelay.node.store.cut_offs import CutOff, CutOffs
@@ -49,6 +52,21 @@ def remove_deleted(
     store._remove_expired_of(ends, now_ms)  # noqa: SLF001  no user needs it
     if cleared:
         store.tables.clear(cleared)
+
+
+def count_deleted(store: RelayStore, data_dir: Path, now_ms: int) -> int:
+    """Count the stored messages that a data folder's changes delete at the relay's next start.
+
+    A tool does not remove them itself: it lacks the relay's file, which may spare some.
+    """
+    if not (in_force := read_changes(data_dir).in_force()):
+        return 0
+    defaults = parse_config('node.data_dir = "."', source="the defaults", base=data_dir, environ={})
+    topics = EffectiveTopics(defaults, in_force, lambda _: False)
+    named = StoredTopics.of(store).named(topics) if topics.has_deleted else ()
+    ends = ((topic, topics.ended_ms(name, now_ms)) for topic, name in named if name)
+    older_than = store._topics.older_than  # noqa: SLF001  no user needs it
+    return sum(older_than(topic, end_ms, now_ms) for topic, end_ms in ends if end_ms)
 
 
 def unfollow_deleted(

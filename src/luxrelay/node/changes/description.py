@@ -69,7 +69,7 @@ class Descriptions:
             "kind": subject.kind,
             "carriedBy": self._carried_by(subject, settings),
             "settings": self._settings(subject, settings, effective),
-            "usedBytes": self._parts.store._topics.used_bytes(account),  # noqa: SLF001
+            "usedBytes": self._parts.store._topics.used_bytes(account, subject.name),  # noqa: SLF001
             "latest": sorted({each.digest.hex() for each in newest}),
             "set": {name: x.value for name, x in wanted.items() if name not in ADDED},
             "origin": wanted[ORIGIN].value if ORIGIN in wanted else "",

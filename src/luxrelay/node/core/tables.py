@@ -100,6 +100,13 @@ class TableService:
         page.more |= not (is_current and self._tables.is_settled(table, 0))
         return self._answer(name, page)
 
+    def withdrawal(self, name: str) -> TableAnswer | None:
+        """Return an empty table if a topic has neither the setting nor a row; it does not block."""
+        table = self._tables.find(topic := topic_namespace(name))
+        if self.settings.is_kept(name) or not (table is None or table.is_empty):
+            return None
+        return TableAnswer(topic, FeedPage(restart=True), "", self._membership.own_firm)
+
     def get(self, name: str, key: str) -> TableAnswer:
         """Return what a topic's table has of one key."""
         with self._tables.gate.passage():

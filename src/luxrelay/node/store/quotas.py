@@ -308,9 +308,12 @@ class QuotaAccounts:
             return namespace
         ruled = self._config.topic_accounts.get(parent)
         account = parent if ruled is None else ruled[0]
-        if namespace in _lanes_of(parent, self.relay_keys) and self._refuses(account):
-            return NamespaceId(_LETTERS + account)
-        return account
+        is_of_a_relay = namespace in _lanes_of(parent, self.relay_keys)
+        return self.letters_account(account) if is_of_a_relay else account
+
+    def letters_account(self, account: NamespaceId) -> NamespaceId:
+        """Return the account that has the dead letters among the messages of an account."""
+        return NamespaceId(_LETTERS + account) if self._refuses(account) else account
 
     def _refuses(self, account: NamespaceId) -> bool:
         # Whatever evicts makes room by itself.

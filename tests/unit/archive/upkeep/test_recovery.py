@@ -14,10 +14,20 @@ from luxrelay.archive.tables.account import note_restarts
 from luxrelay.archive.tables.commits import Run
 from luxrelay.archive.tables.folder import writing
 from luxrelay.archive.upkeep.recovery import PAGE, restore
-from luxrelay.bus import MsgHeader, NamespaceId, SignatureScheme, SigningKey, lane, sha3_commitment
+from luxrelay.bus import (
+    MsgHeader,
+    NamespaceId,
+    SignatureScheme,
+    SigningKey,
+    lane,
+    sha3_commitment,
+    topic_namespace,
+)
+from luxrelay.bus.changes.change import Change, ChangeSubject
 from luxrelay.bus.crypto.bound import sign_header_bound
 from luxrelay.bus.erasure.orders import Order, OrderScope
 from luxrelay.cli.main import main
+from luxrelay.node.changes.file import SavedChanges, write_changes
 from luxrelay.node.store import IncomingMessage, RelayStore, RelayStoreConfig
 from luxrelay.spark.rows.rules import ArchiveRules
 from luxrelay.sync.messages import WireMessage
@@ -169,6 +179,22 @@ def test_the_command_leaves_out_what_the_folders_orders_cover(archive_of, tmp_pa
     with RelayStore.open(store, RelayStoreConfig.small(), now_ms=NOW) as restored:
         head = restored.head(header.namespace_id)
     assert (head.messages, head.contiguous_seq, head.erased) == (1, 2, ((1, 1),))
+
+
+def test_the_command_does_not_count_what_the_folders_changes_delete(archive_of, tmp_path, capsys):
+    three = [_message(seq, namespace=topic_namespace("/chat/1/room")) for seq in (1, 2, 3)]
+    path = archive_of(tmp_path / "archive", three)
+    header, store = MsgHeader.decode(three[1].header), tmp_path / "data" / "store"
+    store.parent.mkdir()
+    deletion = {"carried": False, "deleted_ms": header.timestamp}
+    change = Change(subject=ChangeSubject.of_topics("/chat/1/room"), values=deletion)
+    write_changes(store.parent, SavedChanges([change]))
+
+    command = ["archive", "restore", "--out", str(path), "--store", str(store), "--days", "20000"]
+    assert main([*command, "--json"]) == 0
+    said = capsys.readouterr()
+    assert json.loads(said.out)["stored"] == 1
+    assert "2 messages stay deleted" in said.err
 
 
 def test_the_command_keeps_what_the_relay_kept_for_longer(

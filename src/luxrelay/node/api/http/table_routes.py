@@ -35,6 +35,7 @@ TOPIC_PARAMS: Final = (
     Param(name="topic", kind=text_of(1, NAME_BYTES_MAX), sentence="Its name."),
     Param(name="namespace", kind=hex_of(NAMESPACE_BYTES), sentence="Its id, in place of the name."),
 )
+_WITHOUT_TABLE: Final = frozenset({"gateway.absent", "gateway.no_table"})
 _ALL: Final = Param(
     name="all",
     kind=FLAG,
@@ -105,6 +106,19 @@ async def tables_for(relay: Relay, request: HttpRequest) -> tuple[TableService, 
 
 
 async def _page(relay: Relay, request: HttpRequest) -> Response:
+    values = request.values
+    try:
+        return await _next_page(relay, request)
+    except GatewayError as error:
+        tables, name = relay.parts.tables, values["topic"]
+        was_read = name and values["cursor"] and error.code in _WITHOUT_TABLE
+        # A reader keeps its values after a refusal, so those of a deleted topic are withdrawn.
+        if was_read and tables and (empty := tables.withdrawal(name)):
+            return as_json(page_of(empty).to_json())
+        raise
+
+
+async def _next_page(relay: Relay, request: HttpRequest) -> Response:
     values = request.values
     tables, name = await tables_for(relay, request)
     deadline = trio.current_time() + values["wait_ms"] / 1000

@@ -336,5 +336,5 @@ class TopicDirectory:
             topic,
             ttl_ms=settings.ttl_ms,
             quota_bytes=settings.quota_bytes,
-            used_bytes=store._topics.used_bytes(account),  # noqa: SLF001  no user needs it
+            used_bytes=store._topics.used_bytes(account, topic.name),  # noqa: SLF001
         )

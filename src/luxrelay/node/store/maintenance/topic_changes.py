@@ -11,6 +11,7 @@ from itertools import islice
 from typing import Final
 
 from luxrelay.bus import NamespaceId
+from luxrelay.bus.model.groups import DEAD_LETTERS
 from luxrelay.errors import StoreError
 from luxrelay.node.store import layout
 from luxrelay.node.store.config import RelayStoreConfig, take_cut_offs, take_topics, with_names
@@ -182,6 +183,8 @@ class TopicChanges:
         lanes = (lane for x in {*quotas.filling.copy(), *full} for lane in quotas.namespaces(x))
         return sorted({state.parent for lane in lanes if (state := ledger.states.get(lane))})
 
-    def used_bytes(self, account: NamespaceId) -> int:
-        """Return what counts against an account's quota; it does not block."""
-        return self._ledger().quotas.counted_bytes(account)
+    def used_bytes(self, account: NamespaceId, name: str) -> int:
+        """Return what counts against the quota of a topic with an account; it does not block."""
+        quotas = self._ledger().quotas
+        has_letters = name.endswith(DEAD_LETTERS)
+        return quotas.counted_bytes(quotas.letters_account(account) if has_letters else account)

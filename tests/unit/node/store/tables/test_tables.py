@@ -23,6 +23,7 @@ from luxrelay.bus.records.record import records_of
 from luxrelay.bus.tables.keyed import key_hash
 from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner
+from luxrelay.node.erasure import table_keys
 from luxrelay.node.erasure.table_keys import key_orders
 from luxrelay.node.folder import DataFolder
 from luxrelay.node.health.tables import table_problems
@@ -382,6 +383,43 @@ def test_a_table_without_the_setting_follows_only_its_own_keys(shop):
     shop.is_kept = True
     shop.store.table_intake.add(shop.table(), stale, shop.now)  # from a relay that was away
     assert shop.values() == {"stays": b"old", "changed": b"new", "still in the log": b"new"}
+
+
+def test_a_table_without_the_setting_takes_the_deletions_of_new_keys(shop):
+    shop.put({"stays": b"1"})
+    shop.is_kept = False
+    shop.store.tables.note_off(table := shop.table(), shop.now)
+    value = shop.message({"new": b"1"})
+    shop.put({"new": None})
+    shop.store.tables.fold(table, shop.now)
+    shop.expire()
+
+    shop.is_kept = True
+    shop.store.table_intake.add(shop.table(), [TableEntry(value.header, value.blob)], shop.now)
+    assert shop.values() == {"stays": b"1"}
+
+
+@pytest.mark.parametrize("searched_max", [100, 3])
+def test_an_erasure_uncovers_no_older_value_in_a_later_table(shop, monkeypatch, searched_max):
+    monkeypatch.setattr(table_keys, "SEARCHED_MAX", searched_max)
+    shop.is_kept = False
+    shop.put({"erased": b"old", "stays": b"old"})
+    for _ in range(3):
+        shop.now += 1
+        shop.put({"other": b"1"})
+    shop.now += 1
+    erased = shop.message({"erased": b"new", "rewritten": b"wrong", "only": b"1"})
+    shop.store.put_many([erased], shop.now)
+    shop.put({"rewritten": b"right"})
+
+    header = erased.header
+    orders = [Order(OrderScope.MESSAGE, header.content_id, shop.now, slot=header.message_id)]
+    orders += key_orders(shop.store, orders)
+    shop.store.eraser.enforce(orders)
+    shop.store.eraser.sweep(orders)
+    shop.is_kept = True
+    assert shop.values() == {"stays": b"old", "other": b"1", "rewritten": b"right"}
+    assert len(orders) == (2 if searched_max == 100 else 3)
 
 
 def test_a_table_that_had_no_room_while_it_was_off_begins_again(stack, tmp_path):
