@@ -22,6 +22,7 @@ from luxrelay.bus.records.announcement import (
 )
 from luxrelay.bus.records.retry import is_private_retry
 from luxrelay.node.cluster.link import wire
+from luxrelay.node.cluster.link.allowance import LiveAllowance
 from luxrelay.node.cluster.link.push_queue import QUEUED_MAX, PushQueue
 from luxrelay.node.cluster.link.pushes import Push, TopicFraming, is_whole, pushes_of, with_receipts
 from luxrelay.node.cluster.link.refusals import RefusedMessages
@@ -90,6 +91,7 @@ class PeerBacklog:
         self.mark_sent_at = math.inf
         """When the mark that the peer has yet to answer was sent; infinite if there is none."""
         self.displaced_revision = 0
+        self.allowance = LiveAllowance()
         self.owed = OwedMessages(name_of)
         """Has each message from before it is queued until it is answered."""
         self._name_of = name_of

@@ -21,6 +21,7 @@ from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus.records.retry import is_private_retry
 from luxrelay.errors import StoreError
 from luxrelay.node.cluster.link import wire
+from luxrelay.node.cluster.link.allowance import LOOK_S
 from luxrelay.node.cluster.link.backlog import PeerBacklog
 from luxrelay.node.cluster.link.frames import FrameStream
 from luxrelay.node.cluster.link.parts import StreamParts
@@ -78,8 +79,8 @@ class PeerCalls:
         self._offering = trio.Lock()
         """To the receiver, a further offer means that the last one's messages have been sent."""
         self._under_way: deque[_Call] = deque()
-        self._offered_max = wire.ENTRIES_MAX
-        """Twice what the last turn could send; to list more would waste a slow link."""
+        self._offered_max = dict.fromkeys((Kind.LIVE, Kind.HISTORY), wire.ENTRIES_MAX)
+        """Twice what a kind's last turn could send; to list more would waste a slow link."""
         self._later_kinds = b""
         """The later kinds of frame that the peer takes."""
         self._window = AnswerWindow(_UNDER_WAY_MAX * wire.BATCH_BYTES)
@@ -160,11 +161,22 @@ class PeerCalls:
 
         ``due`` is when new messages were to be offered. Until they are late, the offer says so.
         """
-        if kind is Kind.HISTORY:
-            await self._owe(entries)
+        if kind is not Kind.HISTORY:
+            return await self._offer(kind, entries, due)
+        await self._owe(entries)
+        with self._backlog.allowance.offering_missed():
+            return await self._offer(kind, entries, due)
+
+    def _must_yield(self, kind: Kind) -> bool:
+        """Return whether messages of a kind have to wait for those of the peer's refill."""
+        return kind is Kind.LIVE and self._backlog.allowance.room_bytes(trio.current_time()) < 1
+
+    async def _offer(self, kind: Kind, entries: Sequence[Entry], due: float) -> set[Entry]:
         sent = list[_Call]()
         while entries:
-            count = min(self._offered_max, self.entries_max)
+            while self._must_yield(kind):  # noqa: ASYNC110  time refills the allowance too
+                await trio.sleep(LOOK_S)
+            count = min(self._offered_max[kind], self.entries_max)
             part, entries = entries[:count], entries[count:]
             async with self._offering:
                 prompt = 1000 * (time.monotonic() - due) < LATE_MS
@@ -181,9 +193,10 @@ class PeerCalls:
                 calls, left = await self._send(kind, wanted, until=time.monotonic() + TURN_S)
             sent += calls
             if left:
-                entries, self._offered_max = [*left, *entries], 2 * (len(wanted) - len(left))
+                entries = [*left, *entries]
+                self._offered_max[kind] = 2 * (len(wanted) - len(left))
             elif len(part) == count:
-                self._offered_max = 2 * count
+                self._offered_max[kind] = 2 * count
         return await _refused(sent)
 
     async def _owe(self, entries: Sequence[Entry]) -> None:
@@ -209,20 +222,26 @@ class PeerCalls:
     async def _send(
         self, kind: Kind, entries: Iterable[Entry], *, whole: bool = False, until: float = math.inf
     ) -> tuple[list[_Call], list[Entry]]:
-        """Send stored messages; return their frames, and the messages left at ``until``.
+        """Send stored messages; return their frames, and those left when the turn ends.
 
         The last frames are still unanswered, so the next offer follows them without a pause.
         """
         wanted = {each.content_id: each for each in entries}
         found, calls = list[tuple[Entry, bytes]](), list[_Call]()
-        while (found or wanted) and not (calls and time.monotonic() >= until):
+        while found or wanted:
+            if calls and not whole and (time.monotonic() >= until or self._must_yield(kind)):
+                break
             if not found:
                 found = await self._load(wanted, whole=whole)
                 continue
             size_bytes = self._window.size_bytes // _UNDER_WAY_MAX
             part = next(parts_of([len(packed) for _, packed in found], size_bytes))
             (framed, packed), found = zip(*found[part], strict=True), found[part.stop :]
-            calls.append(await self._begin(kind, b"".join(packed), framed))
+            calls.append(call := await self._begin(kind, b"".join(packed), framed))
+            if kind is Kind.HISTORY:
+                self._backlog.allowance.sent_missed(call.size_bytes)
+            else:
+                self._backlog.allowance.sent_new(call.size_bytes, trio.current_time())
         return calls, [*(entry for entry, _ in found), *wanted.values()]
 
     async def _load(

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 import trio
 
 from luxrelay.node.cluster.link import wire
+from luxrelay.node.cluster.link.allowance import LOOK_S
 from luxrelay.node.cluster.link.backlog import PeerBacklog
 from luxrelay.node.cluster.link.calls import ANSWER_S
 from luxrelay.node.cluster.link.frames import FrameStream
@@ -59,7 +60,8 @@ class CommitSender:
             if self._sent and now - max(self._sent[0].at, self._answered_at) > ANSWER_S:
                 raise trio.TooSlowError
             room_bytes = self._window.size_bytes - self._sent_bytes - self._gatherer.size_bytes
-            taken = self._backlog.take_pushes(room_bytes, now)
+            allowed_bytes = self._backlog.allowance.room_bytes(trio.current_time())
+            taken = self._backlog.take_pushes(int(min(room_bytes, allowed_bytes)), now)
             pushes = self._gatherer.release(taken, now)
             for push in pushes:
                 if push.payloads:
@@ -71,6 +73,8 @@ class CommitSender:
                 await self._send_piece(self._pieced)
             elif not (taken or pushes):
                 check_s = _CHECK_S if self._sent else math.inf
+                if allowed_bytes < 1:
+                    check_s = LOOK_S
                 await self._due.wait(min(check_s, self._gatherer.due_at - now))
 
     async def _send_piece(self, push: Push) -> None:
@@ -92,6 +96,7 @@ class CommitSender:
         if push.receipt_requests is not None and not push.is_awaited:  # the peer need not sign
             push = push._replace(receipt_requests=None, receipt_requests_field=b"")
         self._sent_bytes += len(push.messages)
+        self._backlog.allowance.sent_new(len(push.messages), trio.current_time())
         self._sent.append(_Sent(push, now, self._sent_bytes))
         self._parts.metrics.sent += len(push.entries)
         self._parts.metrics.frames += 1

@@ -202,6 +202,7 @@ class LinkSender:
             if owed:
                 await self._calls.call(Kind.COMPARED)
                 owed, self._level = False, True
+                backlog.allowance.is_refilled = True
             elif from_ms is None:
                 await self._due[WorkKind.COMPARE].wait(max(0.0, due - time.monotonic()))
 

@@ -2,6 +2,7 @@
 
 import math
 import time
+from collections import Counter
 from types import SimpleNamespace
 
 import pytest
@@ -12,25 +13,29 @@ from luxrelay.bus import MsgHeader, SignatureScheme, SigningKey, topic_namespace
 from luxrelay.client import LaneSigner
 from luxrelay.errors import FrameError
 from luxrelay.node.cluster.link import wire
+from luxrelay.node.cluster.link.allowance import BURST_BYTES
 from luxrelay.node.cluster.link.backlog import PeerBacklog
 from luxrelay.node.cluster.link.calls import PeerCalls
+from luxrelay.node.cluster.link.commits import CommitSender
 from luxrelay.node.cluster.link.parts import StreamMetrics
+from luxrelay.node.cluster.link.pushes import Push
 from luxrelay.node.cluster.link.selection import Selection, Share
 from luxrelay.node.cluster.link.wire import Disposition, Entry, Kind
+from luxrelay.node.core.wakeup import LoopWakeup
 from luxrelay.node.mesh.catch_up.linked_peers import LATE_MS
 
 NOW, TOPIC = 1_700_000_000_000, topic_namespace("/fleet/1")
 
 
 class Link:
-    """A sender with five messages, each of which fills a frame; the test is its peer."""
+    """A sender with messages of which each fills a frame; the test is its peer."""
 
-    def __init__(self, monkeypatch):
+    def __init__(self, monkeypatch, count=5):
         signer = LaneSigner(SigningKey.from_seed(SignatureScheme.ED25519, bytes(32)), TOPIC)
-        headers = [MsgHeader.decode(signer.sign(b"on", NOW).header) for _ in range(5)]
+        headers = [MsgHeader.decode(signer.sign(b"on", NOW).header) for _ in range(count)]
         self.entries = [Entry.of(TOPIC, each) for each in headers]
         self._sent, self.frames = trio.open_memory_channel(math.inf)
-        backlog = PeerBacklog(
+        self.backlog = backlog = PeerBacklog(
             Selection(others=Share.WHOLE),
             lambda _: "",
             lambda _: None,
@@ -112,3 +117,60 @@ def test_a_peer_that_stops_answering_ends_the_stream(monkeypatch):
             await link.calls.send_whole(link.entries)
 
     run(test)
+
+
+class FloodedLink(Link):
+    """It always has a commit, and its peer wants everything and takes 10 ms for a frame."""
+
+    def __init__(self, monkeypatch):
+        super().__init__(monkeypatch, count=60)
+        monkeypatch.setattr("luxrelay.node.cluster.link.calls.TURN_S", 0)
+        self.counts = Counter()
+        self.peer = SimpleNamespace(id=b"peer")
+        push = Push(0.0, [], [], bytes(wire.BATCH_BYTES))
+        monkeypatch.setattr(self.backlog, "take_pushes", lambda room, _: [push] * (room > 0))
+
+    async def send(self, frames):
+        for each in frames:
+            self._sent.send_nowait(each)
+
+    async def answer(self, commits):
+        async for frame in self.frames:
+            await trio.sleep(0.01)
+            kind = Kind(frame[0])
+            self.counts[kind] += 1
+            if kind is Kind.COMMIT:
+                commits.answered([b"", b"", b""])
+            elif kind is Kind.OFFER:
+                self.calls.answered([b"\x01" * len(wire.decode(frame)[1])])
+            else:
+                self.calls.answered([b""])
+
+    async def keep_offering(self):
+        while True:
+            await self.calls.offer(Kind.LIVE, self.entries)
+
+    async def refill(self, flood):
+        """Return how many frames of a kind pass during a refill, and in as long a time after it."""
+        parts = SimpleNamespace(metrics=StreamMetrics(), shown=lambda *_: None)
+        commits = CommitSender(parts, self, self.backlog, LoopWakeup())
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.answer, commits)
+            nursery.start_soon(commits.run if flood is Kind.COMMIT else self.keep_offering)
+            await self.calls.offer(Kind.HISTORY, self.entries)
+            during = self.counts[flood]
+            await trio.sleep(trio.current_time())
+            nursery.cancel_scope.cancel()
+        return during, self.counts[flood] - during
+
+
+@pytest.mark.parametrize("flood", [Kind.COMMIT, Kind.LIVE])
+@pytest.mark.parametrize("is_first", [True, False])
+def test_a_flood_gets_half_as_much_as_a_refill_until_that_has_ended(monkeypatch, flood, is_first):
+    link = FloodedLink(monkeypatch)
+    link.backlog.allowance.is_refilled = not is_first
+    during, after = trio.run(link.refill, flood, clock=MockClock(autojump_threshold=0))
+    assert link.counts[Kind.HISTORY] == 60
+    share = 30 + BURST_BYTES // wire.BATCH_BYTES + 2
+    assert 0 < during <= share if is_first else during > share
+    assert after > share
