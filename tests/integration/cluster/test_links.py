@@ -280,6 +280,8 @@ def test_a_wiped_relay_fetches_no_entry_of_a_table_that_the_log_brings(
         return await offer(*arguments)
 
     monkeypatch.setattr(calls.PeerCalls, "offer", slowly)
+    # On a loaded machine the link may open long after the tables' stream.
+    monkeypatch.setattr("luxrelay.node.cluster.link.links._OPENING_S", WAIT_S)
     monkeypatch.setattr(TableCopies, "take", lambda *arguments: fetched.extend(arguments[-1]))
     second = cluster.start(2)
     eventually(lambda: second.is_level(1), WAIT_S)

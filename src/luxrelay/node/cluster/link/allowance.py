@@ -16,10 +16,11 @@ from luxrelay.node.cluster.link.wire import BATCH_BYTES
 
 LOOK_S: Final = 0.05
 """How often a sender that has used up the allowance asks again."""
-BURST_BYTES: Final = 4 * BATCH_BYTES
-LEAST_BYTES_PER_S: Final = 128 * 1024
+BURST_BYTES: Final = 2 * BATCH_BYTES
+_LEAST_BYTES_PER_S: Final = 16 * 1024
+"""At a higher rate, new messages would take all that a slow machine can store."""
 _DEBT_BYTES_MAX: Final = BATCH_BYTES
-"""A large commit holds up the next one for four seconds at most."""
+"""However large a commit is, the next one waits for twice this of missed messages at most."""
 _PER_MISSED_BYTE: Final = 0.5
 
 
@@ -31,7 +32,7 @@ class LiveAllowance:
         """Whether the peer has been offered all that was stored. Later comparisons find new
         traffic, which needs no precedence."""
         self._is_limited = False
-        self._bucket = TokenBucket.full(LEAST_BYTES_PER_S, BURST_BYTES)
+        self._bucket = TokenBucket.full(_LEAST_BYTES_PER_S, BURST_BYTES)
 
     @contextmanager
     def offering_missed(self) -> Iterator[None]:
