@@ -10,6 +10,7 @@ import urllib.request
 from base64 import b64decode
 from contextlib import closing
 from pathlib import Path
+from random import Random
 
 import pytest
 
@@ -28,7 +29,7 @@ from .test_patterns_carried import ROOM, WAIT_S, Relays
 
 pytestmark = pytest.mark.slow
 SHIPMENTS = "/fleet/1/shipments"
-FULL, FULL_KEYS = "/fleet/1/full", 4000
+FULL, FULL_KEYS = "/fleet/1/full", 3000
 CHAT = Path(os.environ.get("LUXRELAY_CHAT_FILE", "/nowhere"))
 
 
@@ -179,13 +180,19 @@ def test_no_route_serves_a_replaced_record_after_the_retention(two, topic):
 
 
 def test_changes_and_deletions_pass_the_new_keys_that_a_full_table_refuses(two, monkeypatch):
+    def keys_at(number):
+        with Client(two.relay(number)) as reader, reader.table(FULL) as table:
+            return len(table)
+
     both = connect([two.at(each).gateway for each in (1, 2)], two.token)
     with Client(both, pack=True) as client:
         # Each key takes more room in the table than in the log.
         for number in range(FULL_KEYS):
             client.send(FULL, "old", key=f"S{number}")
         client.flush()
-        two.eventually(lambda: len(texts(two, 2, topic=FULL)) == FULL_KEYS, WAIT_S)
+        # However the keys fall into packs, they fill less than the table, and with this value more.
+        client.publish(FULL, Random(1).randbytes(80_000), key="large")
+        two.eventually(lambda: keys_at(1) == keys_at(2) == FULL_KEYS + 1, WAIT_S)
         with pytest.raises(PublishError, match="table is full") as raised:
             client.publish(FULL, "refused", key="new")
         assert raised.value.verdict_code == Code.TABLE_FULL
