@@ -20,7 +20,7 @@ Source: LP-6440's proofs of inclusion; decision J11.
 import hashlib
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from struct import Struct
 from typing import Any, Final, NamedTuple
 
@@ -29,6 +29,7 @@ from luxrelay.base.parsing.text import json_text, parse_json
 from luxrelay.base.parsing.wire import from_hex, to_hex
 from luxrelay.bus import constants as c
 from luxrelay.bus.crypto.bound import verify_header_bound
+from luxrelay.bus.encryption.records import disclosed, row_of
 from luxrelay.bus.header import MsgHeader, check_blob
 from luxrelay.bus.keys import verify_header
 from luxrelay.bus.namespace import lane, topic_namespace
@@ -40,8 +41,9 @@ from luxrelay.bus.proofs.storage_receipt import (
 )
 from luxrelay.bus.records.excerpt import Excerpt
 from luxrelay.bus.records.fields import decode_fields
-from luxrelay.bus.records.pack import record_id
-from luxrelay.errors import BusArgumentError, HeaderError, ProofError
+from luxrelay.bus.records.pack import is_pack, record_id
+from luxrelay.bus.records.record import Record, record_of
+from luxrelay.errors import BusArgumentError, DecryptionError, HeaderError, ProofError
 
 _FORMAT_NAME: Final = "luxrelay-proof"
 _VERSION: Final = 4
@@ -160,6 +162,8 @@ class MessageProof:
     """The network, if the signature is bound to one."""
     receipts: tuple[ServedCopy, ...] = ()
     """The relays that served it. `check` cannot verify these."""
+    data_key: bytes | None = field(default=None, repr=False)
+    """The key that opens the encrypted record, and no other; see `disclosed`."""
     _storage: BatchReceipts | None = None
     _excerpt: Excerpt | None = None
     """The excerpt with the one proven record, if the header is a pack's; there is then no blob."""
@@ -195,6 +199,27 @@ class MessageProof:
         own_id = record_id(self.header.content_id, index)
         return ProvenRecord(own_id, index, self._excerpt.count, payload, *decode_fields(cell))
 
+    def disclosed(self) -> Record | None:
+        """Return the clear text of an encrypted record; None without its data key.
+
+        Raises:
+            ProofError: the key does not open what was signed.
+        """
+        if self.data_key is None:
+            return None
+        if self._excerpt is not None:
+            ((index, row),) = self._excerpt.rows.items()
+        else:
+            is_one = self.blob is not None and not is_pack(self.blob)
+            _require(is_one, "a data key opens one record, not a whole pack", "dataKey")
+            index, (row, _) = 0, row_of((self.blob or b"")[: self.header.blob_len])
+        _require(self.topic is not None, "a data key needs the topic's name", "dataKey")
+        topic, sender = topic_namespace(self.topic or ""), self.header.sender_address
+        try:
+            return record_of(disclosed(self.data_key, topic, sender, row), index)
+        except DecryptionError:
+            raise ProofError("the key does not open the record", where="dataKey") from None
+
     @property
     def stored_by(self) -> tuple[str, ...]:
         """The peer ids of the relays that have signed for it, which `check` verifies."""
@@ -221,6 +246,7 @@ class MessageProof:
         if self.blob is not None:
             verdict = check_blob(header, self.blob)
             _require(verdict.accepted, verdict.reason, "blob")
+        self.disclosed()
         if self._storage is not None:
             covered = self._storage.all_cover(header.content_id)
             _require(covered, "a storage receipt is invalid or not for this message", "storage")
@@ -259,6 +285,8 @@ class MessageProof:
         if self._excerpt is not None:
             del value["blob"]
             value |= {"format": _FORMAT_OF_RECORD, "excerpt": to_hex(self._excerpt.encode())}
+        if self.data_key is not None:
+            value["dataKey"] = to_hex(self.data_key)
         if place is not None:
             value["proof"] = {
                 "day": place.day,
@@ -298,7 +326,9 @@ class MessageProof:
             _require(stated in _FORMATS, f"it is not a {_FORMAT_NAME} of a message", "format")
             header = MsgHeader.decode(from_hex(_member(value, "header", str)))
             blob = _optional(value, "blob", str)
+            data_key = _optional(value, "dataKey", str)
             message = cls(
+                data_key=None if data_key is None else from_hex(data_key),
                 header=header,
                 blob=None if blob is None else from_hex(blob),
                 topic=_optional(value, "topic", str),

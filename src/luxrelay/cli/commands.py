@@ -51,6 +51,7 @@ _SECTIONS: Final = {
     "For owners of topics": (
         Command("keys", "keys", "create and show signing keys"),
         Command("policy", "policy.command", "write, sign, publish and show namespace policies"),
+        Command("readers", "readers.command", "encrypt a topic, and choose who may read it"),
         Command("namespace", "namespace", "derive namespace ids; make a relay follow namespaces"),
         Command("fees", "fees", "issue, attach and show prepaid quotas"),
     ),

@@ -7,6 +7,7 @@ from luxrelay.cli.options.arguments import SubParsers, add_command
 from luxrelay.cli.options.gateway import add_token, chosen_token, own_tokens
 from luxrelay.cli.process.output import print_json, table
 from luxrelay.client.connection import Contexts, RelayContext
+from luxrelay.client.core.owners.values import checked_owners
 from luxrelay.errors import UsageError
 
 
@@ -48,6 +49,13 @@ def register(commands: SubParsers) -> None:
         ("--sync", "sync ports, separated by commas: `archive` reads all, `query` the first"),
     ):
         add.add_argument(name, default="", metavar="ADDRESS", help=words)
+    add.add_argument(
+        "--owner",
+        action="append",
+        default=[],
+        metavar="TOPIC=ADDRESS",
+        help="owner of a topic, for all commands and clients that use the context; repeatable",
+    )
     token = add_command(
         actions,
         "token",
@@ -82,10 +90,19 @@ def _add(arguments: argparse.Namespace) -> int:
         context = replace(context, tokens=tuple(own.values()))
     elif arguments.token_file:
         context = replace(context, token=chosen_token(arguments))
+    owners = checked_owners(dict(map(_topic_and_owner, arguments.owner)))
+    context = replace(context, owners={topic: each.hex() for topic, each in owners.items()})
     with Contexts.changed() as contexts:
         contexts.put(arguments.name, replace(context, admin=arguments.admin, sync=arguments.sync))
         contexts.current = contexts.current or arguments.name
     return _list(arguments)
+
+
+def _topic_and_owner(given: str) -> tuple[str, str]:
+    topic, _, address = given.rpartition("=")
+    if not topic:
+        raise UsageError("TOPIC=ADDRESS is expected", where="--owner")
+    return topic, address
 
 
 def _use(arguments: argparse.Namespace) -> int:

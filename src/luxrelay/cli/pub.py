@@ -37,6 +37,7 @@ from luxrelay.cli.options.gateway import (
     add_withholding,
     use_context,
 )
+from luxrelay.cli.options.owners import add_encrypting_owner, chosen_owners
 from luxrelay.cli.options.quotas import add_quota, chosen_payer
 from luxrelay.cli.options.record_fields import RecordFields, add_record_fields
 from luxrelay.cli.process.input import add_raw, payload_batches
@@ -101,6 +102,7 @@ def _add_message(parser: argparse.ArgumentParser) -> None:
     )
     add_sidecar(parser)
     add_encrypted(parser)
+    add_encrypting_owner(parser)
     parser.add_argument(
         "--kzg",
         action="store_true",
@@ -197,6 +199,8 @@ def _message_options(arguments: argparse.Namespace) -> dict[str, Any]:
 
 def _run(arguments: argparse.Namespace) -> int:
     topic = arguments.topic if arguments.namespace is None else unnamed_topic(arguments)
+    if arguments.owner and arguments.namespace is not None:
+        raise UsageError("--owner needs the topic's name", where="--namespace")
     fields = RecordFields(arguments, _message_options(arguments))
     batches = _payloads(arguments)
     key = chosen_key(arguments)
@@ -212,6 +216,7 @@ def _run(arguments: argparse.Namespace) -> int:
             trusted_relays=arguments.trust,
             kzg=arguments.kzg,
             pack=arguments.pack,
+            owners=chosen_owners(arguments, [topic]),
             encrypted=[topic] if arguments.encrypted else [],
         )
         before = before_batch = None

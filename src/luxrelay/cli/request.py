@@ -29,6 +29,7 @@ from luxrelay.cli.process.stopping import sigterm_interrupts
 from luxrelay.client.client import Client
 from luxrelay.client.config import PublisherConfig
 from luxrelay.client.core.requests.caller import TIMEOUT_S
+from luxrelay.client.core.senders import addresses
 from luxrelay.errors import UsageError
 
 
@@ -68,6 +69,11 @@ def register(commands: SubParsers) -> None:
     )
     add_owner(parser, "in the topic of the replies, accept only one")
     parser.add_argument(
+        "--topic-owner",
+        metavar="ADDRESS",
+        help="owner of TOPIC; if its signed policy lists readers, encrypt request and reply",
+    )
+    parser.add_argument(
         "--reply-topic", metavar="TOPIC", help="where replies come (default: TOPIC/replies)"
     )
     forms = parser.add_mutually_exclusive_group()
@@ -86,6 +92,8 @@ def _run(arguments: argparse.Namespace) -> int:
     ciphertext, attributes = chosen_ciphertext(arguments), chosen_attributes(arguments)
     key, config = chosen_key(arguments), PublisherConfig(remember=True)
     owners = chosen_owners(arguments, [arguments.reply_topic or f"{arguments.topic}/replies"])
+    if arguments.topic_owner is not None:
+        (owners[arguments.topic],) = addresses(arguments.topic_owner, "--topic-owner")
     with (
         sigterm_interrupts(),
         relay_with_warnings(arguments) as relay,

@@ -25,7 +25,9 @@ from luxrelay.cli.options.arguments import (
 )
 from luxrelay.cli.options.client_options import (
     add_client,
+    add_reader_key,
     add_unnamed_topic,
+    reader_key,
     relay_with_warnings,
     unnamed_topic,
 )
@@ -110,6 +112,7 @@ def register(commands: SubParsers) -> None:
         "and sender; a deletion has only those two",
     )
     add_owner(parser, "print only messages", several=True)
+    add_reader_key(parser)
     parser.add_argument(
         "--max-rate",
         type=whole_number(1, 1_000_000),
@@ -229,7 +232,7 @@ def _run(arguments: argparse.Namespace) -> int:
 
     with (
         relay_with_warnings(arguments) as relay,
-        Client(relay, owners=owners, lazy=True) as client,
+        Client(relay, key=reader_key(arguments), owners=owners, lazy=True) as client,
         client.subscribe(
             topics or None,
             pattern=arguments.pattern,
@@ -296,7 +299,8 @@ def _print_messages(
         else:
             sys.stdout.write(_line(message, arguments) + "\n")
         count += 1
-        is_last = message.index == message._source.indexes[-1]  # noqa: SLF001  of its pack
+        source = message._source  # noqa: SLF001
+        is_last = message.index == source.indexes[-1] or bool(source.failures)  # of its pack
         if is_last or not may_buffer or count == arguments.count or is_over:
             sys.stdout.flush()
 
@@ -305,7 +309,8 @@ def _line(message: TopicMessage, arguments: argparse.Namespace) -> str:
     if arguments.json:
         header = message.header.to_json()
         has_blob = message.packed or message.payload or message._source.envelope  # noqa: SLF001
-        is_lacking = message.header.blob_len and not has_blob  # as at a validator's node
+        # A validator's node has only headers.
+        is_lacking = message.header.blob_len and not (has_blob or message.encrypted)
         blob = None if is_lacking else b64encode(message.payload).decode()
         line = {"header": header, "blob": blob, "late": message.late, "topic": message.topic}
         line["contentId"] = f"0x{message.header.content_id.hex()}"

@@ -6,14 +6,19 @@ import sys
 from base64 import b64encode
 
 from luxrelay.cli.options.arguments import SubParsers, add_command
-from luxrelay.cli.options.client_options import add_client, relay_with_warnings
+from luxrelay.cli.options.client_options import (
+    add_client,
+    add_reader_key,
+    reader_key,
+    relay_with_warnings,
+)
 from luxrelay.cli.options.gateway import add_withholding
 from luxrelay.cli.options.owners import add_owner, chosen_owners
-from luxrelay.cli.process.output import payload_line
+from luxrelay.cli.process.output import payload_line, printable
 from luxrelay.cli.process.stopping import READER_CHECK_S, reader_gone
 from luxrelay.client.client import Client
 from luxrelay.client.table import Change, Table
-from luxrelay.errors import KeyOverwrittenError, UsageError
+from luxrelay.errors import DecryptionError, KeyOverwrittenError, UsageError
 
 
 def register(commands: SubParsers) -> None:
@@ -50,6 +55,7 @@ def register(commands: SubParsers) -> None:
         help="count only the records of this signing key; repeat it (default: any sender)",
     )
     add_owner(parser, "count only records")
+    add_reader_key(parser)
 
 
 def _run(arguments: argparse.Namespace) -> int:
@@ -58,15 +64,17 @@ def _run(arguments: argparse.Namespace) -> int:
     if arguments.key is not None and arguments.follow:
         raise UsageError("--follow prints all keys", where="--follow", hint="leave out the KEY")
     owners = chosen_owners(arguments, [arguments.topic])
-    with relay_with_warnings(arguments) as relay, Client(relay, owners=owners, lazy=True) as client:
+    with (
+        relay_with_warnings(arguments) as relay,
+        Client(relay, key=reader_key(arguments), owners=owners, lazy=True) as client,
+    ):
         if arguments.key is not None:
             return _print_value(client, arguments)
         with client.table(arguments.topic, senders=arguments.sender) as table:
-            for key, message in sorted(table.items()):
-                print(_line(Change(key, message), arguments))
+            printed = [_print(Change(*each), arguments) for each in sorted(table.items())]
             if arguments.follow:
                 _follow(table, arguments)
-            return 1 if table.incomplete else 0
+            return 0 if all(printed) and not table.incomplete else 1
 
 
 def _print_value(client: Client, arguments: argparse.Namespace) -> int:
@@ -88,10 +96,21 @@ def _follow(table: Table, arguments: argparse.Namespace) -> None:
     while not reader_gone():
         try:
             for change in table.changes(READER_CHECK_S):
-                print(_line(change, arguments), flush=True)
+                _print(change, arguments)
+                sys.stdout.flush()
         except KeyOverwrittenError as error:
             print(f"luxrelay: {error.what}", file=sys.stderr)
     raise BrokenPipeError
+
+
+def _print(change: Change, arguments: argparse.Namespace) -> bool:
+    """Print a key's line; return False if its record does not decrypt, which is reported."""
+    try:
+        print(_line(change, arguments))
+    except DecryptionError as error:
+        print(printable(f"luxrelay: {error}"), file=sys.stderr)
+        return False
+    return True
 
 
 def _line(change: Change, arguments: argparse.Namespace) -> str:

@@ -28,6 +28,7 @@ from luxrelay.bus.model.groups import WINDOW_MAX
 from luxrelay.bus.model.history import HISTORY_LIMIT_DEFAULT
 from luxrelay.bus.model.topics import TopicInfo
 from luxrelay.bus.prepaid import PrepaidPayer
+from luxrelay.bus.records.dead_letter import DeadLetter
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client.arguments import StateFiles, as_bytes, optional_timeout, state_paths
 from luxrelay.client.blocking.fork_flag import fork_flag
@@ -130,7 +131,10 @@ class AsyncClient(OpensOnUse):
         owners: The address of the owner of each of some topics. There, subscribers, pages, workers
             and requests take a message only if the newest version of the owner's signed policy
             admits its sender, or the owner's closure lists it; others are reported as `Refused`.
-            They raise `PolicyError` if the policy needs a provider.
+            They raise `PolicyError` if the policy needs a provider. Nothing is sent there before
+            a relay shows that policy. If it lists readers, records are encrypted for them, and
+            decrypted if ``key`` is one; see `luxrelay.errors.DecryptionError`. The context's owners
+            count too.
         state: For each of some topics, a file in which its messages are recorded before they are
             sent. A later run sends any that remain when it opens, and never reuses a sequence,
             even if the relay has lost its store.
@@ -163,7 +167,7 @@ class AsyncClient(OpensOnUse):
     ) -> None:
         relay = _connection(relays, token)
         super().__init__("client", relay)
-        self._core.name_owners(checked_owners(owners))
+        self._core.name_owners(checked_owners(relay.owners) | checked_owners(owners))
         self._state = state_paths(state)
         files = {namespace_of(name_or_id(topic)): path for topic, path in self._state.items()}
         sender = make_sender(
@@ -177,6 +181,7 @@ class AsyncClient(OpensOnUse):
             packs_unasked=pack is None,
             encrypted=encrypted,
         )
+        self._core.decryption.key = sender.key
         if sender.config.wait_s < WAIT_S:  # the default must not shorten `connect_s`
             self._core.busy_max_s = sender.config.wait_s
         self.address: bytes = sender_address(sender.key.public_field)
@@ -400,6 +405,17 @@ class AsyncClient(OpensOnUse):
     async def delete(self, topic: str | bytes, key: str) -> Receipt:
         """Publish the deletion of a key, as `publish` does with ``deleted=True``."""
         return await self.publish(topic, b"", key=key, deleted=True)
+
+    async def decrypt_letter(self, letter: DeadLetter) -> DeadLetter:
+        """Return a dead letter of an encrypted topic with its payload, attributes and error.
+
+        Any other letter is returned as it is.
+
+        Raises:
+            DecryptionError: the client is no reader of the job, or the job is damaged.
+        """
+        self._require_open()
+        return await self._core.decryption.letter(letter)
 
     async def request(
         self,
@@ -961,6 +977,10 @@ class Client(BlockingForm[AsyncClient]):
     def delete(self, topic: str | bytes, key: str) -> Receipt:
         """Publish the deletion of a key; see `AsyncClient.delete`."""
         return self.publish(topic, b"", key=key, deleted=True)
+
+    def decrypt_letter(self, letter: DeadLetter) -> DeadLetter:
+        """Return a dead letter in clear text; see `AsyncClient.decrypt_letter`."""
+        return self._call(self._inner.decrypt_letter, letter)
 
     def request(
         self,

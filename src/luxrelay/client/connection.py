@@ -84,6 +84,8 @@ class Connection:
     )
     """The tokens that can be read again, by address and first value: a copy with another address
     or token does not use them."""
+    owners: Mapping[str, str] = field(default_factory=dict, hash=False)
+    """The address of the owner of each of some topics, as its context names them."""
 
     @property
     def urls(self) -> tuple[str, ...]:
@@ -243,6 +245,7 @@ def connect(
         withhold_topics=withhold_topics,
         bound_network=bound_network,
         token_source=source,
+        owners=chosen.owners,
         tokens={address: renewed.get(id(own), own) for address, own in tokens.items()},
     )
     return rereading(connection, partial(context_token, name)) if is_of_context else connection
@@ -347,6 +350,8 @@ class RelayContext:
     """One for each relay, if they share none; ``token`` is then empty."""
     key_file: str = ""
     """The signing key for changes and erasures; only `luxrelay dev` names one."""
+    owners: Mapping[str, str] = field(default_factory=dict, hash=False)
+    """The address of the owner of each of some topics, in hex."""
 
     @classmethod
     def of(
@@ -424,6 +429,7 @@ class Contexts:
                     str(each.get("sync", "")),
                     tuple(map(str, each.get("tokens", ()))),
                     str(each.get("key_file", "")),
+                    {topic: str(owner) for topic, owner in each.get("owners", {}).items()},
                 )
                 for name, each in parsed["named"].items()
             }

@@ -30,6 +30,7 @@ from luxrelay.sync import RelaySyncClient, SyncClientConfig
 from luxrelay.sync.following import SubscribeWanted
 from luxrelay.testing.cases.policy_sync import version
 from luxrelay.testing.certificates import TestAuthority
+from luxrelay.testing.messages import signing_key
 
 pytestmark = pytest.mark.long
 
@@ -125,6 +126,9 @@ def command(path: tuple[str, ...], address: str, folder: Path) -> list[str]:
         ],
         ("policy", "close"): [*gateway, *of_topic, "--key", str(key)],
         ("policy", "show"): [*gateway, *of_topic],
+        ("readers", "add"): [TOPIC, signing_key().public_field.hex(), *gateway, "--key", str(key)],
+        ("readers", "remove"): [TOPIC, "01" * 20, *gateway, "--key", str(key)],
+        ("readers", "list"): [TOPIC, *gateway],
         ("fees", "show"): [*gateway, str(folder / "quota")],
         ("channel", "chat"): [
             "room", *gateway, *of_topic, "--key", str(key), *once, "--no-state"

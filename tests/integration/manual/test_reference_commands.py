@@ -56,6 +56,7 @@ ELSEWHERE = {
     "policy replace-key": ("tests/integration/validity/test_replace_key.py", '"replace-key"'),
     "policy close": ("tests/integration/validity/test_validity.py", '"policy", "close"'),
     "policy show": ("docs/how-to/write-a-policy.md", "luxrelay policy show"),
+    "readers": ("docs/how-to/encrypt.md", "luxrelay readers add"),  # that page is typed
     "namespace derive": ("tests/integration/validity/test_producers.py", '"namespace", "derive"'),
     "resolved": ("tests/integration/consortium/test_resolved.py", 'run_command("resolved"'),
     "prove": ("tests/integration/consortium/test_seals.py", 'run_command("prove"'),

@@ -17,8 +17,10 @@ from luxrelay.bus.encryption.keys import (
 from luxrelay.bus.model.groups import ERROR_CHARS_MAX
 
 _TAG: Final = b"lux.error.v1"
-_PREFIX: Final = "encrypted:"
-_TEXT_BYTES_MAX: Final = (ERROR_CHARS_MAX - len(_PREFIX)) // 4 * 3 - KEY_ID_BYTES - HPKE_BYTES
+ENCRYPTED_ERROR: Final = "encrypted:"
+_TEXT_BYTES_MAX: Final = (
+    (ERROR_CHARS_MAX - len(ENCRYPTED_ERROR)) // 4 * 3 - KEY_ID_BYTES - HPKE_BYTES
+)
 """With more, the encrypted text would exceed what relays take."""
 
 
@@ -26,15 +28,15 @@ def encrypt_error(public_key: bytes, topic: bytes, job_id: bytes, text: str) -> 
     """Return what a worker reports of a job in place of a text, which is cut to fit."""
     cut = text.encode(errors="replace")[:_TEXT_BYTES_MAX].decode(errors="ignore").encode()
     data = hpke_encrypt(public_key, _TAG + topic + job_id, cut)
-    return _PREFIX + b64encode(key_id(public_key) + data).decode()
+    return ENCRYPTED_ERROR + b64encode(key_id(public_key) + data).decode()
 
 
 def decrypt_error(secrets: TopicSecrets, job_id: bytes, reported: str) -> str | None:
     """Return a worker's own text; None if it does not open. Any other text is returned as it is."""
-    if not reported.startswith(_PREFIX):
+    if not reported.startswith(ENCRYPTED_ERROR):
         return reported
     try:
-        data = b64decode(reported.removeprefix(_PREFIX), validate=True)
+        data = b64decode(reported.removeprefix(ENCRYPTED_ERROR), validate=True)
     except ValueError:
         return None
     if (secret := secrets.by_id.get(data[:KEY_ID_BYTES])) is None:

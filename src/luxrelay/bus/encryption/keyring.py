@@ -44,6 +44,7 @@ from luxrelay.bus.encryption.keys import (
 )
 from luxrelay.bus.header import sender_address
 from luxrelay.bus.keys import SigningKey
+from luxrelay.bus.policies.authorization import identity_access
 from luxrelay.bus.policies.cbor import decode_cbor, encode_cbor
 from luxrelay.bus.policy import EncryptionMode, NamespacePolicy
 from luxrelay.errors import DecryptionError, PolicyError
@@ -204,6 +205,20 @@ def has_keyring(policy: NamespacePolicy) -> bool:
     """Return whether a policy makes its topic an encrypted one, even with a malformed keyring."""
     is_encrypted = policy.encryption_mode is EncryptionMode.E2EE_DM
     return is_encrypted and KEYRING_PARAMETER in policy.custom_params
+
+
+def check_keys_kept(previous: NamespacePolicy, policy: NamespacePolicy) -> None:
+    """Raise `PolicyError` if a version would lose a key, or leave its owner unable to change it."""
+    if (before := Keyring.of(previous)) is None:
+        return
+    where, after = f"version {policy.version}", Keyring.of(policy)
+    if after is None or not before.keys.keys() <= after.keys.keys():
+        hint = "keep customData as `luxrelay policy show --json` prints it"
+        what = "it lacks keys of the encrypted topic, whose records could not be read any more"
+        raise PolicyError(what, where=where, hint=hint)
+    if not any(identity_access(policy.owner, x.key_field) and not x.first for x in after.readers):
+        hint = "first add the new owner with `luxrelay readers add --past`"
+        raise PolicyError("its owner is no reader of all keys", where=where, hint=hint)
 
 
 @lru_cache(_KEYRINGS_CACHED)

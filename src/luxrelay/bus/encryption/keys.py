@@ -60,6 +60,20 @@ def reader_secret(key: SigningKey) -> bytes:
     return bindings.crypto_sign_ed25519_sk_to_curve25519(key.seed + key.public_field[1:])
 
 
+def new_secret() -> bytes:
+    """Return a random X25519 secret."""
+    return X25519PrivateKey.generate().private_bytes_raw()
+
+
+def is_usable(public_key: bytes) -> bool:
+    """Return whether texts can be encrypted for what is said to be a public key."""
+    try:
+        hpke_encrypt(public_key, b"", b"")
+    except BusArgumentError:
+        return False
+    return True
+
+
 def hpke_encrypt(public_key: bytes, info: bytes, text: bytes) -> bytes:
     """Encrypt a text for a public key; raises `BusArgumentError` for a key of small order."""
     try:

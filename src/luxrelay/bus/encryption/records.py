@@ -142,19 +142,21 @@ class RecordDecryptor:
         self._blocks: dict[bytes, Sequence[bytes]] = {}
         """Both by the sender's address and the start of a payload."""
 
-    def decrypt(self, sender: bytes, records: Columns) -> Decrypted:
-        """Return the records of a verified message of the sender with an address."""
+    def decrypt(
+        self, sender: bytes, records: Columns, indexes: Iterable[int] | None = None
+    ) -> Decrypted:
+        """Return the records of a verified message; with ``indexes``, the others stay empty."""
         payloads, cells = records
         visible, damaged = _visible_cells(cells or [b""] * len(payloads))
         context = self.secrets.topic + sender
         usual = _bound(context, b"")
-        clear: list[bytes] = []
+        clear = [b""] * len(payloads)
         tails: dict[int, bytes] = {}
         failures: dict[int, DecryptionError] = {}
         start = b""
         keys: Sequence[bytes] = ()
-        for index, whole in enumerate(payloads):
-            payload, line, bound = whole, b"", usual
+        for index in range(len(payloads)) if indexes is None else indexes:
+            payload, line, bound = payloads[index], b"", usual
             try:
                 if not (keys and payload.startswith(start)):
                     line = payload[: _line_bytes(payload)]
@@ -163,13 +165,12 @@ class RecordDecryptor:
                 key = keys[payload[_BODY_AT - 1]]
                 text = AESGCM(key).decrypt(NONCE, payload[_BODY_AT:], bound + visible[index])
                 if text.startswith(_NO_ATTRIBUTES):
-                    clear.append(line + text[_ATTRIBUTES_AT:])
+                    clear[index] = line + text[_ATTRIBUTES_AT:]
                 else:
                     tails[index], text = _parts_of(text)
-                    clear.append(line + text)
+                    clear[index] = line + text
             except InvalidTag, IndexError:
                 failures[index] = self.secrets.refusal(named_key(payload))
-                clear.append(b"")
         joined = _joined_cells(visible, tails, damaged)
         for index in damaged:
             failures.setdefault(index, DecryptionError.of("damaged"))

@@ -16,13 +16,15 @@ from luxrelay.base.parsing.wire import from_hex, to_hex
 from luxrelay.bus import MsgHeader, check_blob, verify_headers
 from luxrelay.bus.constants import MAX_BLOB_BYTES
 from luxrelay.bus.crypto.kzg_blob import unverifiable
+from luxrelay.bus.encryption.error_text import decrypt_error
+from luxrelay.bus.encryption.records import ENCRYPTED_MARKER, RecordDecryptor, is_encrypted, row_of
 from luxrelay.bus.header import header_with_id
 from luxrelay.bus.records.envelope import MessageEnvelope, read_envelope, unwrap, wrap
 from luxrelay.bus.records.excerpt import SIGNATURE_ATTRIBUTE, Excerpt
 from luxrelay.bus.records.fields import plain_blob
-from luxrelay.bus.records.pack import RECORDS_MAX, record_id
+from luxrelay.bus.records.pack import RECORDS_MAX, new_pack, pack_head, record_id
 from luxrelay.bus.records.record import Record, records_of
-from luxrelay.errors import ClientRemoteError, HeaderError, ProofError
+from luxrelay.errors import ClientRemoteError, DecryptionError, HeaderError, ProofError
 
 _VERSION: Final = 1
 RETRIES_ASKED_MAX: Final = 256
@@ -58,6 +60,29 @@ class DeadLetter:
     """The job's place in its pack, from 0; None if the job was a whole message."""
     excerpt: bytes = field(default=b"", repr=False)
     """What proves such a record; empty if its pack has no second signature."""
+    ciphertext: bytes = field(default=b"", repr=False)
+    """The signed blob of an encrypted job. ``payload`` is None until `Client.decrypt_letter`."""
+
+    @property
+    def encrypted(self) -> bool:
+        """Whether the job's payload and attributes, and a worker's ``error``, were encrypted."""
+        return bool(self.ciphertext)
+
+    def decrypted(self, decryptor: RecordDecryptor) -> DeadLetter:
+        """Return it in clear text; raises `DecryptionError`."""
+        head = pack_head(self.ciphertext)
+        packed = head and head.columns(self.ciphertext)
+        (payload, cell), delay_ms = row_of(self.ciphertext)
+        sender = self.header.sender_address
+        payloads, cells, failures = decryptor.decrypt(sender, packed or ([payload], [cell]))
+        if failures:
+            raise DecryptionError.of(next(iter(failures.values())).reason, self.topic)
+        if packed:
+            blob = new_pack((payloads, cells), delay_ms=delay_ms)
+        else:
+            blob = plain_blob((payloads[0], cells[0] if cells else b""), delay_ms)
+        error = decrypt_error(decryptor.secrets, self.header.content_id, self.error)
+        return _with_clear_blob(replace(self, error=self.error if error is None else error), blob)
 
     @property
     def proven(self) -> bool:
@@ -100,9 +125,12 @@ class DeadLetter:
 
     def encode(self) -> bytes:
         """Return the payload of the dead letter."""
-        return self._line() + (self.excerpt or self.envelope + (self.payload or b""))
+        return self._line() + (
+            self.excerpt or self.ciphertext or self.envelope + (self.payload or b"")
+        )
 
     def _line(self) -> bytes:
+        has_blob = self.payload is not None or self.encrypted
         first = {
             "deadLetter": _VERSION,
             "topic": self.topic,
@@ -110,14 +138,14 @@ class DeadLetter:
             "attempts": self.attempts,
             "reason": self.reason,
             "header": to_hex(self.header.encode()),
-            "payloadFollows": self.payload is not None and self.index is None and not self.part,
+            "payloadFollows": has_blob and self.index is None and not self.part,
             "contentId": to_hex(self.header.content_id),  # for readers without SHA-3
         }
         optional = {"error": self.error, "part": self.part}
         line = first | {name: value for name, value in optional.items() if value}
         if self.index is not None:
             line["index"] = self.index
-            if self.excerpt or self.payload is not None:
+            if self.excerpt or has_blob:
                 line["record"] = "excerpt" if self.excerpt else "unproven"
         return json.dumps(line).encode() + b"\n"
 
@@ -205,6 +233,13 @@ def _verified(
 
 
 def _with_blob(letter: DeadLetter, blob: bytes) -> DeadLetter:
+    letter = _with_clear_blob(letter, blob)
+    if ENCRYPTED_MARKER in blob and is_encrypted(records_of(blob)[0].payload):
+        return replace(letter, payload=None, ciphertext=blob)
+    return letter
+
+
+def _with_clear_blob(letter: DeadLetter, blob: bytes) -> DeadLetter:
     _, size = read_envelope(blob) or (None, 0)
     return replace(letter, envelope=blob[:size], payload=blob[size:])
 

@@ -35,9 +35,9 @@ _STEPS: Final = 256, 16, 1
 class _TableSizes:
     """The sizes of the tables that some records would make."""
 
-    def __init__(self, records: Columns, sizes: Sequence[int] | None) -> None:
+    def __init__(self, records: Columns, sizes: Sequence[int] | None, overhead: int) -> None:
         self._sizes = sizes or list(record_sizes(records))
-        self._row_bytes = LENGTH_BYTES * (2 if records[1] else 1)
+        self._row_bytes = LENGTH_BYTES * (2 if records[1] else 1) + overhead
 
     def size(self, first: int, end: int) -> int:
         """Return the bytes of a table of some records."""
@@ -75,6 +75,7 @@ class Packer:
         lone_is_plain: bool = True,
         sizes: Sequence[int] | None = None,
         keeps_last: bool = False,
+        record_overhead: int = 0,
     ) -> Iterator[tuple[bytes, int]]:
         """Yield unsigned packs and plain messages in the records' order, each with its count.
 
@@ -89,9 +90,10 @@ class Packer:
             lone_is_plain: False for a pack even of one record, as far as a blob has room for it.
             sizes: Their `record_sizes`, if the caller has them.
             keeps_last: Leave out the message with the last record, since more may come to fill it.
+            record_overhead: Bytes by which each record will grow before its pack is signed.
         """
         if version > 1:
-            table = _TableSizes((payloads, cells), sizes)
+            table = _TableSizes((payloads, cells), sizes, record_overhead)
             found = self._new_packs(
                 (payloads, cells),
                 table,
@@ -102,7 +104,10 @@ class Packer:
                 keeps_last=keeps_last,
             )
         elif version and not delay_ms:
-            found = _old_packs(payloads, cells, bytes_max, records_max)
+            # Half of such a pack is left for what its records will grow by.
+            spare = bytes_max // 2 if record_overhead else 0
+            count_max = min(records_max, spare // record_overhead or 1) if spare else records_max
+            found = _old_packs(payloads, cells, bytes_max - spare, count_max)
         else:
             found = repeat((b"", 1), len(payloads))
         # What the caller keeps free of a pack's limit is also needed in the largest blob.

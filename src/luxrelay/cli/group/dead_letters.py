@@ -7,6 +7,7 @@ from typing import Final
 
 from luxrelay.base.parsing.wire import to_hex
 from luxrelay.base.times import time_text
+from luxrelay.bus.encryption.error_text import ENCRYPTED_ERROR
 from luxrelay.bus.model.groups import DEAD_LETTERS
 from luxrelay.bus.records.pack import rows_of
 from luxrelay.cli.group.retried import ID_CHARS, PublishedLetter, RetryRecord
@@ -14,9 +15,14 @@ from luxrelay.cli.group.retry import retry
 from luxrelay.cli.group.skip import skip
 from luxrelay.cli.group.stored_letters import stored_letters, without_letter
 from luxrelay.cli.options.arguments import SubParsers, add_command
+from luxrelay.cli.options.client_options import add_reader_key, reader_key
 from luxrelay.cli.options.envelope import labelled
-from luxrelay.cli.options.gateway import add_gateway
+from luxrelay.cli.options.gateway import add_gateway, chosen_relays
+from luxrelay.cli.options.owners import chosen_owners
 from luxrelay.cli.process.output import payload_line, print_json, printable, table
+from luxrelay.client.client import Client
+from luxrelay.client.core.decryption import REPORTED_REASONS
+from luxrelay.errors import DecryptionError
 
 _PAYLOAD_CHARS: Final = 60
 
@@ -74,6 +80,14 @@ def register(actions: SubParsers) -> None:
         command.add_argument(
             "--all", action="store_true", help="all that nobody has retried or skipped yet"
         )
+    show.add_argument(
+        "--owner",
+        action="append",
+        default=[],
+        metavar="ADDRESS",
+        help="with --key: owner of the encrypted topic",
+    )
+    add_reader_key(show)
     retrying.add_argument(
         "--yes", action="store_true", help="also if later jobs of a parked key may have expired"
     )
@@ -81,6 +95,8 @@ def register(actions: SubParsers) -> None:
 
 def _show(arguments: argparse.Namespace) -> int:
     found, record = stored_letters(arguments)
+    if arguments.reader_key is not None:
+        found = _decrypted(arguments, found)
     rows = [(x.header.timestamp, _describe(x, record, whole=arguments.json)) for x in found]
     described = [each for _, each in sorted(rows, key=lambda row: row[0])]
     if arguments.json:
@@ -99,6 +115,25 @@ def _show(arguments: argparse.Namespace) -> int:
     return 0
 
 
+def _decrypted(
+    arguments: argparse.Namespace, letters: list[PublishedLetter]
+) -> list[PublishedLetter]:
+    """Return the letters in clear text, apart from those that are damaged or from before."""
+    owners = chosen_owners(arguments, [arguments.topic])
+    with Client(chosen_relays(arguments), key=reader_key(arguments), owners=owners) as client:
+
+        def opened(found: PublishedLetter) -> PublishedLetter:
+            try:
+                return found._replace(letter=client.decrypt_letter(found.letter))
+            except DecryptionError as error:
+                if error.reason not in REPORTED_REASONS:
+                    raise
+                print(f"luxrelay: warning: {found.id[:ID_CHARS]}: {error.what}", file=sys.stderr)
+            return found
+
+        return list(map(opened, letters))
+
+
 def _describe(found: PublishedLetter, record: RetryRecord, *, whole: bool) -> dict[str, object]:
     letter, payload = found.letter, found.letter.payload
     time = time_text(found.header.timestamp, "%FT%TZ")
@@ -107,6 +142,8 @@ def _describe(found: PublishedLetter, record: RetryRecord, *, whole: bool) -> di
     state = "retrying" if record.is_retrying(found) else state
     shown = {"time": time, "attempts": letter.attempts, "state": state}
     texts = {"group": letter.group, "reason": letter.reason, "error": letter.error}
+    if letter.error.startswith(ENCRYPTED_ERROR) and letter.encrypted and not whole:
+        texts["error"] = "(encrypted)"
     if whole:
         encoded = None if payload is None else base64.b64encode(payload).decode()
         sender = to_hex(letter.header.sender_address)
@@ -121,11 +158,13 @@ def _describe(found: PublishedLetter, record: RetryRecord, *, whole: bool) -> di
             for each in letter.records
         ]
         packed = {"records": records} if rows_of(letter.envelope + (payload or b"")) else {}
+        job |= {"encrypted": True} if letter.encrypted else {}
         if letter.index is not None:
             job |= {"index": letter.index, "proven": letter.proven}
         return {"id": found.id, **shown, **texts, "sender": sender, **job, **packed}
     payload = payload and b"\n".join(each.payload for each in letter.records)
-    line = "(not included)" if payload is None else payload_line(payload[: 4 * _PAYLOAD_CHARS])
+    absent = "(encrypted)" if letter.encrypted else "(not included)"
+    line = absent if payload is None else payload_line(payload[: 4 * _PAYLOAD_CHARS])
     line = line if len(line) <= _PAYLOAD_CHARS else line[: _PAYLOAD_CHARS - 3] + "..."
     safe = {name: printable(text[:200]) for name, text in texts.items()}
     return {

@@ -23,7 +23,7 @@ from luxrelay.cli.group.receiver import Receiver
 from luxrelay.cli.group.watchdog import Watchdog
 from luxrelay.cli.group.webhook import NEW_SECRET, Webhook, read_secrets
 from luxrelay.cli.options.arguments import SubParsers, add_command, local_path, whole_number
-from luxrelay.cli.options.client_options import relay_with_warnings
+from luxrelay.cli.options.client_options import add_reader_key, reader_key, relay_with_warnings
 from luxrelay.cli.options.dates import moment_ms
 from luxrelay.cli.options.gateway import add_first_contact, add_gateway
 from luxrelay.cli.options.owners import add_owner, chosen_owners
@@ -92,6 +92,7 @@ def register(actions: SubParsers) -> None:
         help="a new group starts at this time, such as 2026-12-24T18:00+01:00",
     )
     add_owner(parser, "make dead letters of all jobs but those")
+    add_reader_key(parser)
     add_group_settings(parser.add_argument_group("settings", "The relay keeps them for the group."))
 
 
@@ -209,7 +210,9 @@ def _post(arguments: argparse.Namespace) -> None:
 def _client(arguments: argparse.Namespace) -> Iterator[Client]:
     with (
         relay_with_warnings(arguments) as relay,
-        Client(relay, owners=chosen_owners(arguments, [arguments.topic])) as client,
+        Client(
+            relay, key=reader_key(arguments), owners=chosen_owners(arguments, [arguments.topic])
+        ) as client,
     ):
         yield client
 

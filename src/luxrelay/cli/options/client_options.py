@@ -70,6 +70,24 @@ def add_key(parser: argparse.ArgumentParser) -> None:
     add_passphrase_file(parser)
 
 
+def add_reader_key(parser: argparse.ArgumentParser) -> None:
+    """Add the options that `reader_key` reads."""
+    parser.add_argument(
+        "--key",
+        dest="reader_key",
+        type=local_path,
+        metavar="FILE",
+        help="key file of a reader of an encrypted topic; it also needs the topic's owner",
+    )
+    add_passphrase_file(parser)
+
+
+def reader_key(arguments: argparse.Namespace) -> SigningKey | None:
+    """Return the key that --key names, if it is given."""
+    path = arguments.reader_key
+    return None if path is None else open_key(path, arguments.passphrase_file)
+
+
 def chosen_key(arguments: argparse.Namespace) -> SigningKey:
     """Return the key that --key names, else the user's default one."""
     if arguments.key is not None:

@@ -134,7 +134,7 @@ def _adopt(
 ) -> None:
     arguments.gateway, arguments.context_token = ",".join(urls), context.first_token
     arguments.context_key = Path(context.key_file) if context.key_file else None
-    arguments.context_urls = urls
+    arguments.context_urls, arguments.context_owners = urls, context.owners
     arguments.context_tokens = context.own_tokens if urls == context.urls else {}
     arguments.context_name = arguments.context or contexts.current
     arguments.token_in_clear |= context.token_in_clear
@@ -224,7 +224,8 @@ def chosen_relays(arguments: argparse.Namespace) -> Connection:
         relays = rereading(relays, lambda url: _read_token(arguments, by_url[url]))
     elif name := getattr(arguments, "context_name", ""):
         relays = rereading(relays, partial(context_token, name))
-    return replace(relays, token_source=chosen_source(arguments))
+    owners = getattr(arguments, "context_owners", {})
+    return replace(relays, token_source=chosen_source(arguments), owners=owners)
 
 
 def own_tokens(arguments: argparse.Namespace, urls: Sequence[str]) -> dict[str, str]:

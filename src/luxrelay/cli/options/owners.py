@@ -20,6 +20,17 @@ def add_owner(parser: argparse.ArgumentParser, what: str, *, several: bool = Fal
     )
 
 
+def add_encrypting_owner(parser: argparse.ArgumentParser) -> None:
+    """Add the option to a command that sends."""
+    parser.add_argument(
+        "--owner",
+        action="append",
+        default=[],
+        metavar="ADDRESS",
+        help="owner of the topic; if its signed policy lists readers, encrypt for them",
+    )
+
+
 def chosen_owners(
     arguments: argparse.Namespace, topics: Sequence[str], patterns: Sequence[str] = ()
 ) -> dict[str, bytes]:
@@ -34,7 +45,7 @@ def chosen_owners(
         if topic and not (
             topic in topics or any(TopicPattern.parse(x).matches(topic) for x in patterns)
         ):
-            raise UsageError(f"the command does not read the topic {topic!r}", where="--owner")
+            raise UsageError(f"the command does not use the topic {topic!r}", where="--owner")
         for each in [topic] if topic else topics:
             if found.setdefault(each, address) != address:
                 raise UsageError(f"the topic {each!r} has two owners", where="--owner")

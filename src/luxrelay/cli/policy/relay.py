@@ -85,7 +85,7 @@ def _publish(arguments: argparse.Namespace) -> int:
         except ClientRefusedError as error:
             if error.problem.get("code") != "gateway.absent" or not has_key(arguments):
                 raise
-            outcome = _give_first(arguments, client, name, encoded)
+            outcome = give_first(arguments, client, name, encoded)
             answer = publish()
     print_versions(arguments, answer)
     newest = max((each.policy for each in documents), key=lambda each: each.version)
@@ -96,7 +96,7 @@ def _publish(arguments: argparse.Namespace) -> int:
     return 0 if outcome is None else outcome.report()
 
 
-def _give_first(
+def give_first(
     arguments: argparse.Namespace, client: RelayClient, name: NamespaceId, encoded: Sequence[bytes]
 ) -> Outcome:
     """Have the operator's key say which owner the cluster trusts for a topic."""

@@ -11,6 +11,7 @@ from typing import Any, BinaryIO
 from luxrelay.base.os import fs
 from luxrelay.base.os.files import write_whole
 from luxrelay.base.parsing.wire import to_hex
+from luxrelay.bus.encryption.records import is_encrypted
 from luxrelay.bus.header import MsgHeader
 from luxrelay.bus.records.envelope import read_envelope
 from luxrelay.bus.records.excerpt import Excerpt
@@ -95,6 +96,8 @@ def _lines(header: MsgHeader, blob: bytes | Excerpt) -> Iterator[dict[str, Any]]
 
 
 def _content(payload: bytes) -> dict[str, str]:
+    if is_encrypted(payload):
+        return {"ciphertext": b64encode(payload).decode()}
     try:
         return {"text": payload.decode()}
     except UnicodeDecodeError:

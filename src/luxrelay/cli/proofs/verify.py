@@ -8,9 +8,11 @@ from luxrelay.base.os import fs
 from luxrelay.base.parsing.textfile import read_utf8
 from luxrelay.base.parsing.wire import to_hex
 from luxrelay.base.times import time_text
+from luxrelay.bus.encryption.records import is_encrypted
 from luxrelay.bus.inclusion import FILE_BYTES_MAX, MessageProof
 from luxrelay.bus.records.envelope import MessageEnvelope, unwrap, wrap
 from luxrelay.bus.records.fields import Fields
+from luxrelay.bus.records.record import records_of
 from luxrelay.bus.seals.lines import FORMAT
 from luxrelay.cli.options.arguments import SubParsers, add_command, hex_bytes, local_path
 from luxrelay.cli.options.dates import add_period
@@ -125,7 +127,8 @@ def _verify(arguments: argparse.Namespace) -> int:
             "timestamp": header.timestamp,
             "blobCommitment": to_hex(header.blob_commitment),
             "blob": None if blob is None else to_hex(blob),
-            **_content_json(_without_kzg_proofs(proof)),
+            **_content_json(_content(proof)),
+            **({"encrypted": True} if _is_encrypted(proof) else {}),
             "index": None if record is None else record.place,
             "root": None if proof.inclusion is None else to_hex(proof.root),
             "rootCompared": root is not None,
@@ -146,6 +149,19 @@ def _blob(proof: MessageProof) -> bytes | None:
 def _without_kzg_proofs(proof: MessageProof) -> bytes | None:
     blob = _blob(proof)
     return blob[: proof.header.blob_len] if blob and proof.record is None else blob
+
+
+def _is_encrypted(proof: MessageProof) -> bool:
+    blob = _without_kzg_proofs(proof)
+    return blob is not None and is_encrypted(records_of(blob)[0].payload)
+
+
+def _content(proof: MessageProof) -> bytes | None:
+    """Return the blob in clear text; None if it is left out, or encrypted and not disclosed."""
+    if (record := proof.disclosed()) is not None:
+        fields = Fields(record.attributes, record.id, record.key, record.deleted)
+        return wrap(record.payload, fields.envelope())
+    return None if _is_encrypted(proof) else _without_kzg_proofs(proof)
 
 
 def _content_json(blob: bytes | None) -> dict[str, Any]:
@@ -175,7 +191,9 @@ def _print(proof: MessageProof, *, compared: bool) -> None:
     network = f" for the network {proof.bound_network}" if proof.bound_network else ""
     payload = f"left out; its commitment is {header.blob_commitment.hex()}"
     record, size = proof.record, header.blob_len
-    if (blob := _without_kzg_proofs(proof)) is not None:
+    if _is_encrypted(proof):
+        payload = "encrypted, and not disclosed"
+    if (blob := _content(proof)) is not None:
         data, label = labelled(blob)
         size = len(data)
         more = "…" if len(data) > _TEXT_SHOWN else ""
@@ -186,6 +204,10 @@ def _print(proof: MessageProof, *, compared: bool) -> None:
         "sequence": f"{header.seq} in {proof.topic or header.namespace_id.hex()}",
         "payload": f"{size:,} bytes, {payload}",
     }
+    if proof.data_key is not None:
+        rows["disclosed"] = (
+            "the signed ciphertext has this text, whether or not readers could open it"
+        )
     if record is not None:
         rows["record"] = (
             f"{record.place + 1:,} of {record.records:,} in a pack, as its sender signed"

@@ -4,6 +4,7 @@ import argparse
 import shlex
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 from luxrelay.base.settings.units import QUANTITIES
@@ -15,11 +16,13 @@ from luxrelay.bus.changes.change import (
     TOPIC_SETTINGS,
     Change,
     Origin,
+    SubjectKind,
 )
 from luxrelay.bus.topics.patterns import NAME_BYTES_MAX, TopicPattern, is_name
 from luxrelay.cli.options.arguments import SubParsers, add_command
-from luxrelay.cli.options.gateway import add_gateway
+from luxrelay.cli.options.gateway import add_gateway, chosen_relays
 from luxrelay.cli.process.output import print_json, printable
+from luxrelay.cli.readers.display import readers_text, stated_readers
 from luxrelay.cli.topic import related
 from luxrelay.cli.topic.changing import (
     ClusterSession,
@@ -28,7 +31,7 @@ from luxrelay.cli.topic.changing import (
     is_of_a_pattern,
 )
 from luxrelay.cli.topic.display import description_text, overview_text
-from luxrelay.errors import BusArgumentError, UsageError
+from luxrelay.errors import BusArgumentError, ClientRefusedError, UsageError
 
 _OPTIONS: Final = {
     "retention": "ttl_ms",
@@ -297,8 +300,20 @@ def _make(
 def _describe(arguments: argparse.Namespace) -> int:
     with cluster_session(arguments) as session:
         topics = session.describe(arguments.name)
+        readers = _readers(arguments, topics[0]) if arguments.name else []
         if arguments.json:
-            print_json(topics[0] if arguments.name else topics)
+            listed = {"readers": readers} if readers else {}
+            print_json(topics[0] | listed if arguments.name else topics)
         else:
             print(description_text(topics[0]) if arguments.name else overview_text(topics))
+            if readers:
+                print(f"\nIt is encrypted for these readers:\n{readers_text(readers)}")
         return 1 if arguments.name and not topics[0]["carriedBy"] else 0
+
+
+def _readers(arguments: argparse.Namespace, topic: Mapping[str, Any]) -> list[dict[str, Any]]:
+    if topic["kind"] == SubjectKind.TOPIC and topic["carriedBy"]:
+        # A token may be allowed to describe a topic, and not to read it.
+        with suppress(ClientRefusedError), chosen_relays(arguments).client() as client:
+            return stated_readers(client, topic["name"])
+    return []

@@ -20,6 +20,7 @@ from luxrelay.bus.topics.topic_warning import carried_summary, carry_hint
 from luxrelay.client.core.activity import LOG, Activity, FairSemaphore, Signal
 from luxrelay.client.core.backoff import RETRY, WAIT_S
 from luxrelay.client.core.clock import RelayClocks
+from luxrelay.client.core.decryption import Decryption
 from luxrelay.client.core.lanes.congestion import Congestion
 from luxrelay.client.core.lanes.outage import OutagePauses
 from luxrelay.client.core.lanes.shared_address import SharedAddress
@@ -116,6 +117,7 @@ class ClientCore[Port: LaneRelay]:
         self.senders_check = BackgroundCheck(runtime)
         self.owners: dict[NamespaceId, PolicyWatch] = {}
         """The policy watch of each topic whose owner the application has named."""
+        self.decryption = Decryption(self)
         self.presences = [RelayPresence() for _ in relays.clients]
         self.readers: WeakSet[Activity] = WeakSet()
         """Its subscriptions and members, from when they are open."""

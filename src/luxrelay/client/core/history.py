@@ -23,6 +23,7 @@ from luxrelay.bus.model.history import CURSOR, CURSOR_BYTES, cursor_of, whole_bo
 from luxrelay.bus.model.requests import LAST_MAX
 from luxrelay.bus.records.stored_records import pack_indexes
 from luxrelay.client.core.client import ClientCore
+from luxrelay.client.core.decryption import refusals_of
 from luxrelay.client.core.message import MessageSource, TopicMessage, content_of
 from luxrelay.client.core.moving import leave_if_impaired
 from luxrelay.client.core.owners.page import PageFilter
@@ -123,10 +124,13 @@ class _Records:
     """The newest records of some messages, up to a limit."""
 
     def __init__(
-        self, topic: str, bound_network: str, bound: _Bound, limit: int, key: str | None
+        self, core: ClientCore[ReadRelay], topic: str, bound: _Bound, limit: int, key: str | None
     ) -> None:
         self._key = key
-        self._topic, self._bound_network, self._bound = topic, bound_network, bound
+        self._core, self._topic, self._bound = core, topic, bound
+        self._arrived_at = core.runtime.now()
+        self.refused: list[Refused] = []
+        """The records that do not decrypt."""
         self.room = limit
         self.messages: list[TopicMessage] = []
         self.unavailable: list[MsgHeader] = []
@@ -137,7 +141,7 @@ class _Records:
         self.is_cut = False
         """The oldest message has further records."""
 
-    def add(self, versions: Sequence[Message], *, is_contested: bool) -> None:
+    async def add(self, versions: Sequence[Message], *, is_contested: bool) -> None:
         """Take the next older message, or several excerpts of it."""
         header = versions[0].header
         self.cursor = cursor_of(header)
@@ -146,10 +150,7 @@ class _Records:
             self.contested += [header] * is_contested
             self.room -= 1
             return
-        sources = (
-            MessageSource(header, content_of(each), self._topic, self._bound_network)
-            for each in versions
-        )
+        sources = [await self._opened(each) for each in versions]
         by_index = {index: each for each in sources for index in each.indexes}
         indexes = self._bound.below(header, sorted(by_index))
         if self._key is not None:
@@ -157,11 +158,23 @@ class _Records:
         if len(indexes) > self.room:
             indexes, self.is_cut = indexes[-self.room :], True
             self.cursor = cursor_of(header, indexes[0])
-        messages = [by_index[index].message(index) for index in reversed(indexes)]
+        for source in (each for each in sources if each.failures):
+            failed = [x for x in indexes if by_index[x] is source and x in source.failures]
+            self.refused += refusals_of(source, failed)[::-1]
+        opened = (index for index in reversed(indexes) if index not in by_index[index].failures)
+        messages = [by_index[index].message(index) for index in opened]
         self.messages += messages
         if is_contested:
             self.contested += [each.header for each in messages]
         self.room -= len(indexes)
+
+    async def _opened(self, message: Message) -> MessageSource:
+        core = self._core
+        source = MessageSource(message.header, content_of(message), self._topic, core.bound_network)
+        core.decryption.open(source, message.parent)
+        if source.failures:
+            await core.decryption.settle(source, message.parent, self._arrived_at)
+        return source
 
 
 async def read_history(
@@ -192,14 +205,14 @@ async def read_history(
     # A hole among the messages of other record keys may hide a record of this one.
     checked = limit if key is None else max(limit, len(found))
     older, found = await wanted.of(await holes.filled(checked)), []
-    records = _Records(topic, core.bound_network, bound, limit, key)
+    records = _Records(core, topic, bound, limit, key)
     while older and records.room:
         found.append(message := older.pop())
         if message.excerpt:
             versions = await holes.versions(message)
         else:
             versions = [await with_payload(core.runtime, relays, message)]
-        records.add(versions, is_contested=message.contested)
+        await records.add(versions, is_contested=message.contested)
     found.reverse()
     if older or records.is_cut:
         before = records.cursor
@@ -224,7 +237,7 @@ async def read_history(
         incomplete,
         gaps
         + [replace(x, topic=topic, parent_id=parent) for x in dropped if x.namespace_id in lanes],
-        wanted.refused(before),
+        wanted.refused(before, records.refused[::-1]),
         records.contested[::-1],
     )
 

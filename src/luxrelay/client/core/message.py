@@ -12,9 +12,18 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, Final, overload
 
 from luxrelay.bus import ContentId, MsgHeader
+from luxrelay.bus.encryption.error_text import encrypt_error
+from luxrelay.bus.encryption.keys import public_key_of
+from luxrelay.bus.encryption.records import (
+    ENCRYPTED_MARKER,
+    RecordDecryptor,
+    is_encrypted,
+    named_key,
+    row_of,
+)
 from luxrelay.bus.header import header_with_id
 from luxrelay.bus.model.history import cursor_of
-from luxrelay.bus.records.body import columns_of
+from luxrelay.bus.records.body import Columns, columns_of
 from luxrelay.bus.records.envelope import MessageEnvelope, unwrap
 from luxrelay.bus.records.excerpt import Excerpt
 from luxrelay.bus.records.field_columns import FieldColumns, decode_columns
@@ -23,10 +32,12 @@ from luxrelay.bus.records.pack import pack_head, record_id
 from luxrelay.client.core.proof_file import ProofParts
 from luxrelay.client.core.unnamed_topic import UnnamedTopic
 from luxrelay.client.values import Message
-from luxrelay.errors import ClientArgumentError, ProofError
+from luxrelay.errors import ClientArgumentError, DecryptionError, ProofError
 
 _NO_ENVELOPE: Final = MessageEnvelope()
 _fill: Final = object.__setattr__
+_MARKER_END_MAX: Final = 64
+"""The first line of a request may precede the marker of an encrypted payload."""
 _SINGLE_CELLS_MAX: Final = 8
 """A table or a worker may need only a few records of a pack, and parses those one by one."""
 
@@ -106,13 +117,21 @@ class TopicMessage(_Sourced):
         pack_id = record_id(self.header.content_id, self.index)  # the XOR undoes itself
         return cursor_of(header_with_id(self.header, pack_id), self.index)
 
-    def proof(self, *, whole_pack: bool = False) -> bytes:
+    @property
+    def encrypted(self) -> bool:
+        """Whether it travelled encrypted, so that no relay could read it; False in a copy."""
+        source: MessageSource | None = getattr(self, "_source", None)
+        return source is not None and source.decryptor is not None
+
+    def proof(self, *, whole_pack: bool = False, disclose: bool = False) -> bytes:
         """Return a file for ``luxrelay verify``: the signed message, with payload and topic.
 
         That of a message in a pack discloses no other.
 
         Args:
             whole_pack: Prove all of its pack instead, unless some of that was erased.
+            disclose: At an encrypted topic, add the key that opens this record and no other.
+                Without it, the proof has only the ciphertext.
 
         Raises:
             ProofError: this is a copy that lacks some of what was signed, or its sender has signed
@@ -129,10 +148,12 @@ class TopicMessage(_Sourced):
                     where="proof",
                     hint="call proof() of the received message, before it is copied or pickled",
                 ) from None
+        data_key = source.data_key(self.index) if disclose else None
+        parts = ProofParts(
+            source.header, topic, source.bound_network, source.envelope, data_key=data_key
+        )
         if source.pack is None:
-            parts = ProofParts(source.header, topic, source.bound_network, source.envelope)
-            return parts.file(self.payload)
-        parts = ProofParts(source.header, topic, source.bound_network, b"")
+            return parts.file(source.signed_records()[0][0])
         if whole_pack and isinstance(source.pack, bytes):
             return parts.file(source.pack)
         return parts.record_file(source.pack, self.index)
@@ -183,6 +204,21 @@ class BoundMessage(TopicMessage):
         return TopicMessage, (self.payload, self.header), state
 
 
+class _UnopenedMessage(TopicMessage):
+    """A record that does not decrypt: reading its payload or attributes raises why not."""
+
+    __slots__ = ()
+
+    def __getattribute__(self, name: str) -> object:
+        if name in {"payload", "attributes"}:
+            where = f"{self.topic}, key {self.key!r:.100}"
+            raise DecryptionError.of(self._source.failures[self.index].reason, where)
+        return super().__getattribute__(name)
+
+    def __repr__(self) -> str:
+        return f"<TopicMessage key={self.key!r}: {self._source.failures[self.index].what}>"
+
+
 class MessageSource:
     """A verified message as it travelled; any thread may make the application's messages of it.
 
@@ -198,10 +234,14 @@ class MessageSource:
         "_columns",
         "_payloads",
         "_plain",
+        "_signed",
         "_single_cells",
         "_without_rows",
         "bound_network",
+        "decryptor",
         "envelope",
+        "failures",
+        "has_marker",
         "header",
         "indexes",
         "is_pack",
@@ -227,8 +267,7 @@ class MessageSource:
         self.indexes: Sequence[int]
         """The record indexes of the messages, ascending; an excerpt lacks some."""
         if isinstance(content, Excerpt):
-            rows = [content.rows.get(index, (b"", b"")) for index in range(content.count)]
-            self._payloads, self._cells = columns_of(rows)
+            self._payloads, self._cells = _excerpt_records(content)
             self.indexes = list(content.rows)
             self.is_pack = True
         else:
@@ -241,11 +280,57 @@ class MessageSource:
             self.is_pack = packed is not None
         self.pack = content if self.is_pack else None
         """The whole blob of a pack, or its excerpt."""
+        self._signed = None if self.is_pack else content
+        self.decryptor: RecordDecryptor | None = None
+        self.failures: dict[int, DecryptionError] = {}
+        """By index, the records that do not decrypt."""
+        first = self._payloads[self.indexes[0]] if self.indexes else b""
+        self.has_marker = ENCRYPTED_MARKER in first[:_MARKER_END_MAX] and is_encrypted(first)
+        """Whether its first record begins as an encrypted one does."""
         self._without_rows: MessageSource | None = None
         """What a record refers to; rows take several times the memory of their blob."""
         if self.is_pack:
             self._without_rows = copy(self)
             self._without_rows._payloads = self._without_rows._cells = ()  # noqa: SLF001
+
+    def signed_records(self) -> Columns:
+        """Return its records by index, as they were signed."""
+        if isinstance(self._signed, bytes):
+            (payload, cell), _ = row_of(self._signed)
+            return [payload], [cell]
+        assert self.pack is not None
+        return _records_of(self.pack) or ((), None)
+
+    def decrypt(self, decryptor: RecordDecryptor | None) -> None:
+        """Replace its records by their clear text, or with None by what was signed."""
+        if decryptor is self.decryptor or (self.decryptor and not self.failures):
+            return
+        is_as_signed = self.is_pack and self.decryptor is None
+        payloads, cells = (self._payloads, self._cells) if is_as_signed else self.signed_records()
+        failures: dict[int, DecryptionError] = {}
+        if decryptor is not None:
+            payloads, cells, failures = decryptor.decrypt(
+                self.header.sender_address, (payloads, cells), self.indexes
+            )
+        # Each record now has a cell, so a plain message's envelope has nothing more to say.
+        self._payloads, self._cells, self._plain, self._columns = payloads, cells, None, None
+        self._single_cells = 0
+        for each in (self, self._without_rows or self):
+            each.decryptor, each.failures = decryptor, failures
+
+    def data_key(self, index: int) -> bytes | None:
+        """Return the key that opens one record; None unless it is encrypted."""
+        if self.decryptor is None:
+            return None
+        return self.decryptor.data_key(self.header.sender_address, self.signed_records()[0][index])
+
+    def reported_error(self, index: int, job_id: bytes, text: str) -> str:
+        """Return a worker's error text for the relay; that of an encrypted job is encrypted too."""
+        if self.decryptor is None or not text:
+            return text
+        secrets = self.decryptor.secrets
+        secret = secrets.by_id[named_key(self.signed_records()[0][index]) or b""]
+        return encrypt_error(public_key_of(secret), secrets.topic, job_id, text)
 
     def id_of(self, index: int) -> ContentId:
         """Return the ``header.content_id`` of a message."""
@@ -304,7 +389,7 @@ class MessageSource:
             made._cell = cell  # noqa: SLF001
         if not self.is_pack:
             made.header = self.header
-        made.__class__ = kind
+        made.__class__ = _UnopenedMessage if index in self.failures else kind
         message: TopicMessage = made
         return message
 
@@ -325,6 +410,17 @@ class MessageSource:
     def messages(self) -> list[TopicMessage]:
         """Return all its messages."""
         return [*map(self.message, self.indexes)]
+
+
+def _excerpt_records(excerpt: Excerpt) -> Columns:
+    return columns_of([excerpt.rows.get(index, (b"", b"")) for index in range(excerpt.count)])
+
+
+def _records_of(pack: bytes | Excerpt) -> Columns | None:
+    if isinstance(pack, Excerpt):
+        return _excerpt_records(pack)
+    head = pack_head(pack)
+    return None if head is None else head.columns(pack)
 
 
 def content_of(message: Message) -> bytes | Excerpt:

@@ -174,6 +174,8 @@ class LaneStatus:
     compress: bool = False
     pack_obstacle: str = ""
     """Why the relay allows no packs, or only the first format; empty if it does not say."""
+    topic_key: bytes = b""
+    """The public key in the keyring of the policy in force, unverified; empty without one."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,6 +1,6 @@
 """The proof files of a published and of a received message."""
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from luxrelay.bus import MsgHeader
 from luxrelay.bus.inclusion import MessageProof
@@ -21,6 +21,10 @@ class ProofParts:
     """The bytes of the blob before the payload."""
     storage: BatchReceipts | None = None
     signers: tuple[str, ...] = ()
+    data_key: bytes | None = field(default=None, repr=False)
+    """Discloses an encrypted record."""
+    ciphertext: bytes | None = None
+    """What was signed in place of the payload that the sender has."""
 
     def file(self, payload: bytes | None) -> bytes:
         """Return the file; raise `ProofError` rather than return one that does not verify."""
@@ -33,9 +37,10 @@ class ProofParts:
     def _proof(self, payload: bytes | None) -> MessageProof:
         return MessageProof(
             header=self.header,
-            blob=None if payload is None else self.envelope + payload,
+            blob=None if payload is None else self.envelope + (self.ciphertext or payload),
             topic=self.topic or None,
             bound_network=self.bound_network or None,
+            data_key=self.data_key,
             _storage=self.storage and self.storage.by(self.signers),
         )
 
@@ -45,10 +50,20 @@ def _checked(proof: MessageProof) -> bytes:
     return proof.encode()
 
 
-def provable(receipt: Receipt, header: MsgHeader, blob: bytes, topic: str, network: str) -> Receipt:
+def provable(
+    receipt: Receipt,
+    header: MsgHeader,
+    blob: bytes,
+    topic: str,
+    network: str,
+    *,
+    is_encrypted: bool = False,
+) -> Receipt:
     """Return a stored message's receipt as the application gets it."""
     storage = getattr(receipt, "_storage", None)
     parts = ProofParts(header, topic, network, envelope_of(blob), storage, receipt.stored_by)
+    if is_encrypted:
+        parts = replace(parts, ciphertext=blob[len(parts.envelope) :])
     result = replace(receipt, seq=header.seq, content_id=header.content_id)
     object.__setattr__(result, "_prove", parts.file)
     return result

@@ -10,6 +10,8 @@ from luxrelay.base.parsing.wire import from_hex
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.answers import Head, SeqRange
 from luxrelay.bus.constants import HASH_BYTES
+from luxrelay.bus.encryption.keyring import Keyring
+from luxrelay.bus.policies.policy_json import policy_from_json
 from luxrelay.bus.policies.policy_pages import DOCUMENTS_MAX, PolicyPage
 from luxrelay.bus.policy import default_policy_hash, is_rate
 from luxrelay.bus.records.pack import NEWEST_FORMAT
@@ -17,8 +19,9 @@ from luxrelay.client import calls
 from luxrelay.client.calls import Call, GatewayResponse
 from luxrelay.client.core.ports import LaneStatus, Limits, RelayHead, peer_id_of
 from luxrelay.client.wire.fitness import impairments_of
+from luxrelay.errors import PolicyError
 
-Rules = tuple[bytes, tuple[int, int] | None, str, bool, int, bool, str]
+Rules = tuple[bytes, tuple[int, int] | None, str, bool, int, bool, str, bytes]
 """The fields of a `LaneStatus` that are the topic's, from ``policy_hash`` on."""
 _CURSOR_BYTES_MAX: Final = 256
 _OBSTACLE_CHARS_MAX: Final = 300
@@ -67,7 +70,7 @@ def rules(parent: NamespaceId) -> Call[Rules]:
 
     def read(answer: GatewayResponse) -> Rules:
         if answer.status == 404:  # an open relay takes it all the same; another one will say so
-            return default_policy_hash(parent), None, "", False, 1, False, ""
+            return default_policy_hash(parent), None, "", False, 1, False, "", b""
         return _rules_of(json.loads(answer.body))
 
     return Call(
@@ -86,7 +89,17 @@ def _rules_of(parsed: Mapping[str, Any]) -> Rules:
     compress = parsed.get("compress") is True
     obstacle = clean(str(parsed.get("packObstacle", "")), _OBSTACLE_CHARS_MAX)
     pack_format = max(1, min(int(parsed.get("packFormat", 1)), NEWEST_FORMAT))
-    return from_hex(first, HASH_BYTES), rate, encryption, packs, pack_format, compress, obstacle
+    topic_key = _topic_key(parsed["policies"][0]) if encryption else b""
+    packing = packs, pack_format, compress, obstacle
+    return from_hex(first, HASH_BYTES), rate, encryption, *packing, topic_key
+
+
+def _topic_key(policy: object) -> bytes:
+    try:
+        keyring = Keyring.of(policy_from_json(policy))
+    except PolicyError:  # the mode alone keeps clear text away
+        return b""
+    return b"" if keyring is None else keyring.public_key
 
 
 def status_of(entry: Mapping[str, Any]) -> LaneStatus:

@@ -45,6 +45,7 @@ from luxrelay.client.core.activity import (
 )
 from luxrelay.client.core.backoff import WAIT_S
 from luxrelay.client.core.client import ClientCore
+from luxrelay.client.core.decryption import refusal_of
 from luxrelay.client.core.event_log import summarize
 from luxrelay.client.core.firms import RelayMemory
 from luxrelay.client.core.groups.connector import GroupConnector, JoinedStream
@@ -54,7 +55,7 @@ from luxrelay.client.core.groups.lease import Lease, id_of
 from luxrelay.client.core.groups.reports import FailedJob
 from luxrelay.client.core.groups.state import MemberPhase
 from luxrelay.client.core.groups.wakeup import Wakeup
-from luxrelay.client.core.message import TopicMessage
+from luxrelay.client.core.message import MessageSource, TopicMessage
 from luxrelay.client.core.owners.check import OwnerCheck
 from luxrelay.client.core.ports import ReadRelay
 from luxrelay.client.core.topics import Topics
@@ -67,6 +68,7 @@ from luxrelay.errors import (
     ClientRefusedError,
     ClientRemoteError,
     ClientUnreachableError,
+    DecryptionError,
 )
 
 LINGER_S: Final = 0.05
@@ -74,6 +76,7 @@ LINGER_S: Final = 0.05
 _QUEUED_MAX: Final = 2 * LEASE_WINDOW_MAX
 """A relay that sends more has ignored the window."""
 _FETCH_RETRY_MS: Final = 2000
+_EARLIER_RETRY_MS: Final = 10_000
 _CLOSE_S: Final = 5.0
 _INTERRUPTED_CLOSE_S: Final = 1.0
 
@@ -137,6 +140,8 @@ class GroupMember(Activity):
         self._link: JoinedStream | None = None
         self._lost: Disconnection | None = None
         self._packs = KeptPacks()
+        self._denial: DecryptionError | None = None
+        """Why it cannot read the group's jobs."""
         self.ack_wait_s = WAIT_S
         """The group's, once it is joined."""
         self._due = Signal(core.runtime)
@@ -173,6 +178,7 @@ class GroupMember(Activity):
         """Return the next message; None after the timeout."""
         self.holdings.give_back_overdue()
         self.handled()
+        self._raise_denial()
         state = self.state
         if state.asked():
             self._due.notify()
@@ -199,7 +205,14 @@ class GroupMember(Activity):
                 if (taken := self.holdings.take_on_loop(receiving)) is not None:
                     return taken
                 await self._change()
+                self._raise_denial()
         return None
+
+    def _raise_denial(self) -> None:
+        if self._denial is not None:
+            self.holdings.pause()
+            self._due.notify()
+            raise self._denial
 
     def hand_over(self, receiving: Receiving) -> None:
         """Do nothing: `take_here` has the whole queue."""
@@ -246,7 +259,7 @@ class GroupMember(Activity):
         self.state.close()
         self._changes.notify()
         failed = isinstance(error, Exception) or (isinstance(error, SystemExit) and error.code)
-        self.holdings.give_up_held(have_failed=bool(failed))
+        self.holdings.give_up_held(have_failed=bool(failed) and self._denial is None)
         # Only on a connection does the relay learn that a returned job has not failed.
         reports = self._reports
         wait_s = LEASE_S if reports.has_unconfirmed_returns else _CLOSE_S
@@ -367,13 +380,43 @@ class GroupMember(Activity):
         self._supply(lease)  # this raises here, where the relay can still be left
         self.holdings.add(lease)
 
-    def _supply(self, lease: Lease) -> None:
-        """Give a lease its payload, if that has come."""
+    def _supply(self, lease: Lease) -> MessageSource | None:
+        """Give a lease its payload, if that has come; return it if some of it does not decrypt."""
         message = lease.message
         records = lease.indexes if lease.has_records else None
         topic = self._topics.of(message)
         if source := self._packs.source_for(message, records, topic, self._core.bound_network):
+            if self._core.owners or source.has_marker:
+                self._core.decryption.open(source, message.parent)
+            if source.failures:
+                return source
             self.holdings.supply(lease, source)
+        return None
+
+    async def _settle(self, lease: Lease, source: MessageSource) -> None:
+        """Take the jobs that do not decrypt out of a lease, and let the others begin."""
+        since = self._runtime.now() - (self._monotonic() - lease.arrived_at)
+        try:
+            await self._core.decryption.settle(source, lease.message.parent, since, waits=True)
+        except DecryptionError as denial:
+            # Raised to the application and not here, so that the jobs go back without an attempt.
+            self._denial = denial
+            self.holdings.pause()
+            return
+        failures = source.failures
+        if failures and not lease.has_records:  # a whole pack is one job
+            failures = {0: next(iter(failures.values()))}
+        failed = self.holdings.queue.remove(lambda job: job[0] is lease and job[1] in failures)
+        self.holdings.supply(lease, source)
+        behind = {each for _, index in failed for each in lease.chained_after(index)}
+        self._reports.unbegun += self.holdings.queue.remove(behind.__contains__)
+        for _, index in failed:
+            job_id, error = lease.id_of(index), failures[index]
+            if error.reason == "damaged":  # like a refused sender's, its letter parks no key
+                self._reports.failures.append(FailedJob(job_id, None, REFUSED_JOB + error.what))
+            else:  # another member may have that key
+                self._reports.releases[job_id] = _EARLIER_RETRY_MS
+            self._on_event(refusal_of(source, job_id, error))
 
     async def _write(self, link: JoinedStream) -> NoReturn:
         state, reports, wake = self.state, self._reports, self._wakeup
@@ -416,8 +459,10 @@ class GroupMember(Activity):
             if first is None or first.source is not None:
                 await self._changes.wait()
                 continue
-            self._supply(first)  # an earlier lease of its pack may have fetched that
-            if first.source is None:
+            # An earlier lease of its pack may have fetched the payload.
+            if (unopened := self._supply(first)) is not None:
+                await self._settle(first, unopened)
+            elif first.source is None:
                 await self._fetch_payload(link, first)
             self._due.notify()
             self._changes.notify()

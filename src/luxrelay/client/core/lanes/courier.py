@@ -31,7 +31,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from luxrelay.bus import Code, MsgHeader, NamespaceId
+from luxrelay.bus import Code, MsgHeader, NamespaceId, sender_address
+from luxrelay.bus.encryption.records import OVERHEAD_BYTES
 from luxrelay.bus.model.fitness import Service
 from luxrelay.bus.policy import default_policy_hash
 from luxrelay.bus.verdict import Receipt
@@ -39,6 +40,7 @@ from luxrelay.client.core.activity import LOG
 from luxrelay.client.core.backoff import patiently
 from luxrelay.client.core.client import ClientCore
 from luxrelay.client.core.lanes.backlog import PublishBacklog
+from luxrelay.client.core.lanes.encryption import LaneEncryption, without_owner
 from luxrelay.client.core.lanes.end import LaneEnd
 from luxrelay.client.core.lanes.pace import LanePace
 from luxrelay.client.core.lanes.packing import Packing
@@ -137,6 +139,12 @@ class Courier:
         self._topic = topic
         self._encryption = ""
         """The mode of the topic's policy, once a relay has named one."""
+        self._has_keyring = False
+        """A relay has said so."""
+        self._keys: LaneEncryption | None = None
+        if (watch := core.owners.get(parent)) is not None:
+            address = sender_address(sender.key.public_field)
+            self._keys = LaneEncryption(watch, address, kzg=sender.kzg)
 
         self.has_batch = False
         """From signing a batch until its answer is judged; nobody else may change it meanwhile."""
@@ -185,7 +193,8 @@ class Courier:
             return False
         if sender.fee is not None or not sender.lanes_were_new:
             return False
-        if not limits.is_plaintext_only:  # a wrong guess would show clear text to the relay
+        # A wrong guess would show clear text to the relay.
+        if self._keys is not None or not limits.is_plaintext_only:
             return False
         if not sender.key_is_new:
             # The condition speaks for one relay; another may have what this one lacks.
@@ -241,7 +250,11 @@ class Courier:
         if self.relays.several and self._core.is_open:
             await self._core.senders_check.before_sending(self.relays)
         self._choose_relay()
-        if not self.state.holds_at(self._relay) or self.timestamps.is_check_due(self._index):
+        if (
+            not self.state.holds_at(self._relay)
+            or self.timestamps.is_check_due(self._index)
+            or (self._keys is not None and await self._keys.is_outdated())
+        ):
             await self._review(())
         backlog = self.backlog
         repeats_packs = bool(backlog.signed) and not self._visiting and backlog.has_signed_packs
@@ -419,8 +432,10 @@ class Courier:
                 await self.recorder.take_over()
             # Another process with the key may have gone further.
             backlog.continue_after(self.recorder.remembered())
-        if mode := self._encryption:
+        if (mode := self._encryption) and backlog.encrypt is None:
             parent = backlog.signer.parent
+            if self._has_keyring:
+                raise without_owner(self._topic or parent.hex())
             self._sender.encrypted.check(self._topic, parent, mode, backlog.unfinished())
         signed_ms = self.timestamps.for_batch(lead_ms)
         batch = backlog.batch(count_max, self._sender.config.batch_bytes_max, signed_ms)
@@ -531,6 +546,7 @@ class Courier:
         limits = await ask(partial(self._core.limits, self.relays, relay, fresh=bool(refused)))
         status = await self._lane_status()
         self._encryption = status.encryption or self._encryption  # a relay may lack the policy
+        self._has_keyring |= bool(status.topic_key)
         if refused or not self._sender.quotas_followed:
             await self._sender.follow_quotas(relay)
         await self._core.compare_clocks(self.relays, relay, self._sender.config.clock_ms)
@@ -549,6 +565,8 @@ class Courier:
             for x in refused
         ):
             head = self.end.believed(head)
+        if self._keys is not None:  # last, so that no draft has the new key and the old policy
+            await self._follow_keys(self._keys, status)
         self.state.confirmed(relay)
         backlog.follow_policy(self._sender.policy_hash or status.policy_hash)
         twins = backlog.twins
@@ -558,6 +576,13 @@ class Courier:
             self.relays.leave(relay, "it calls new messages duplicates")
         self._settle()
         return has_lost
+
+    async def _follow_keys(self, keys: LaneEncryption, status: LaneStatus) -> None:
+        await keys.follow(status.topic_key, self._runtime.now(), self.relays.places[self._index])
+        self._encryption = keys.mode or self._encryption
+        if keys.topic_key:
+            self.backlog.encrypt = keys.encrypt
+            self.backlog.packing.record_overhead = OVERHEAD_BYTES
 
     async def _lane_status(self) -> LaneStatus:
         ask = partial(self._relay.lane_status, self.backlog.signer.parent, self._lane)

@@ -218,8 +218,11 @@ class PublishLane(Activity):
                 self._unwanted = [x for x in (*self._unwanted, message) if not x.outcome]
         assert message.receipt is not None
         header, network = MsgHeader.decode(message.header), self._backlog.signer._bound_network  # noqa: SLF001
-        blob = message.payload if message.is_pack else payload
-        return provable(message.receipt, header, blob, self._name, network)
+        is_encrypted = message.clear is not None
+        blob = message.payload if is_encrypted or message.is_pack else payload
+        return provable(
+            message.receipt, header, blob, self._name, network, is_encrypted=is_encrypted
+        )
 
     async def _time_out(self, message: QueuedMessage, timeout_s: float) -> None:
         """Raise, unless the request that is under way gives the message an outcome just now."""

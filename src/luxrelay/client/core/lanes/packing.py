@@ -52,6 +52,8 @@ class Packing:
         self.bytes_max = PACK_BYTES_MAX
         self.records_max = RECORDS_MAX
         self.is_allowed = False
+        self.record_overhead = 0
+        """The bytes that encryption will add to each record."""
         self._version = 1
         self._compress = False
         self._packer = Packer()
@@ -103,7 +105,8 @@ class Packing:
             version=self._version if packed else 0,
             bytes_max=self.bytes_max - overhead,
             records_max=self.records_max,
-            compress=self._compress,
+            compress=self._compress and not self.record_overhead,  # ciphertext does not shrink
+            record_overhead=self.record_overhead,
             delay_ms=run.delay_ms,
             lone_is_plain=self.is_unasked,
             sizes=run.sizes,

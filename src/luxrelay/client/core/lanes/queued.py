@@ -76,6 +76,8 @@ class QueuedMessage:
     """The records of a new pack, so that its first signature need not unpack it."""
     must_unpack: bool = False
     """A relay has refused one of its records, so each has to go as a message of its own."""
+    clear: bytes | None = None
+    """The blob before encryption, once ``payload`` may be an encrypted one."""
     size_bytes: int = field(init=False)
     """The bytes that it counts against the queue's limit."""
 
@@ -94,11 +96,16 @@ class QueuedMessage:
             return False
         return self.count > 1 or bool(self.columns or head.columns(self.payload))
 
+    @property
+    def clear_payload(self) -> bytes:
+        """The blob as it was queued, also at an encrypted topic."""
+        return self.payload if self.clear is None else self.clear
+
     def give_back(self) -> bytes:
         """Return the payload as the application gave it; it is recorded no more."""
         self.returned = True
         proven = claimed(self.payload) if self.kzg else None
-        return self.payload[: proven[1]] if proven else self.payload
+        return self.payload[: proven[1]] if proven else self.clear_payload
 
     def signed_as(self, header: bytes, seq: int, sidecar: bytes = b"", blob: bytes = b"") -> None:
         """Set a newly signed header, with any new blob, and reset the record of its attempts."""

@@ -18,16 +18,20 @@ _KZG: Final = "kzg:"
 def encode_state(next_seq: int, messages: Iterable[QueuedMessage]) -> dict[str, Any]:
     """Return the state of a lane."""
     signed, unsigned = [], []
+    # Without the clear text, a later run could not encrypt a message again for a new key.
+    clear = {}
     for each in messages:
-        payload = b64encode(each.payload).decode()
         # It has no sequence yet, or its sequence went to another.
         if not each.header or each.recorded or each.outcome == "refused":
-            text = _KZG * each.kzg + payload
+            text = _KZG * each.kzg + b64encode(each.clear_payload).decode()
             unsigned.append([text, _saved(each.ciphertext)] if each.ciphertext else text)
         else:
             sidecar = [b64encode(each.sidecar).decode()] if each.sidecar else []
-            signed.append([each.header.hex(), payload, *sidecar])
-    return {"nextSeq": next_seq, "signed": signed, "unsigned": unsigned}
+            signed.append([each.header.hex(), b64encode(each.payload).decode(), *sidecar])
+            if each.clear is not None:
+                clear[each.header.hex()] = b64encode(each.clear).decode()
+    state = {"nextSeq": next_seq, "signed": signed, "unsigned": unsigned}
+    return state | {"clear": clear} if clear else state
 
 
 def decode_state(state: Any, relays: int) -> tuple[int, list[QueuedMessage], list[QueuedMessage]]:
@@ -44,6 +48,8 @@ def decode_state(state: Any, relays: int) -> tuple[int, list[QueuedMessage], lis
         message.signed_as(header, decoded.seq, attached)
         message.sendings, message.in_doubt, message.kzg = 1, True, has_proofs(decoded)
         message.holders.update(range(relays))
+        if digits in state.get("clear", ()):
+            message.clear = b64decode(state["clear"][digits], validate=True)
         signed.append(message)
     for entry in state.get("unsigned", ()):
         blob, saved = (entry, None) if isinstance(entry, str) else entry

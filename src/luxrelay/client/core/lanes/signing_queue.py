@@ -28,7 +28,9 @@ from typing import Final, NamedTuple
 
 from luxrelay.bus import Code, MsgHeader, VerdictKind
 from luxrelay.bus.answers import Head
-from luxrelay.bus.constants import MIN_HEADER_BYTES
+from luxrelay.bus.constants import MAX_BLOB_BYTES, MIN_HEADER_BYTES
+from luxrelay.bus.encryption.records import OVERHEAD_BYTES
+from luxrelay.bus.records.body import Columns
 from luxrelay.bus.records.leaves import SEED_BYTES
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client.core.lanes.packing import Packing
@@ -56,6 +58,10 @@ class _Draft(NamedTuple):
     signed_ms: int
 
 
+def _outgrows_blob(message: QueuedMessage) -> bool:
+    return len(message.clear_payload) + OVERHEAD_BYTES * message.count > MAX_BLOB_BYTES
+
+
 class SigningQueue:
     """The base of `PublishBacklog`, which describes the arguments."""
 
@@ -71,6 +77,8 @@ class SigningQueue:
         self.failed: list[QueuedMessage] = []
         """Refused or unknown, and not returned yet; not in ``len``."""
         self.packing = Packing()
+        self.encrypt: Callable[[QueuedMessage, int], tuple[bytes, Columns | None]] | None = None
+        """At an encrypted topic, returns the blob to sign at a time, and its records."""
         self.records = 0
         """``len``, with each record for itself."""
         self.size_bytes = 0
@@ -183,7 +191,7 @@ class SigningQueue:
         is_large = message.count > 1 and message.size_bytes > self.packing.bytes_max
         is_large |= message.count > self.packing.records_max
         is_refused = is_large or message.must_unpack or self._is_unoffered(message)
-        return Run.of_pack(message.payload) if is_refused else None
+        return Run.of_pack(message.clear_payload) if is_refused else None
 
     def _is_unoffered(self, message: QueuedMessage) -> bool:
         return message.is_pack and not self.packing.is_offered(message.payload)
@@ -212,6 +220,8 @@ class SigningQueue:
         for blob, count in blobs:
             part = QueuedMessage(blob, number=number, recorded=whole.recorded, count=count)
             part.columns = run.columns(taken, taken + count)
+            if count > 1:
+                part.size_bytes += count * self.packing.record_overhead
             parts.append(part)
             number += count if number else 0
             taken += count
@@ -348,7 +358,8 @@ class SigningQueue:
             return False
         if self._unsigned[drafted].run:
             self._cut(drafted, min(drafts_max, drafted + _CUT_AHEAD_MAX), _CUT_AHEAD_BYTES)
-        return not self._unsigned[drafted].run
+        first = self._unsigned[drafted]
+        return not (first.run or (self.encrypt and _outgrows_blob(first)))
 
     def draft(self, count: int, now_ms: int) -> None:
         """Sign up to ``count`` further messages ahead."""
@@ -356,7 +367,7 @@ class SigningQueue:
         self.signer.next_seq = self._drafts[-1].seq + 1 if drafted else following
         try:
             for message in islice(self._unsigned, drafted, drafted + count):
-                if message.run:
+                if message.run or (self.encrypt and _outgrows_blob(message)):
                     break
                 seq = self.signer.next_seq
                 self._drafts.append(_Draft(message, *self._header(message, now_ms), seq, now_ms))
@@ -442,6 +453,13 @@ class SigningQueue:
     def _sign(self, message: QueuedMessage, now_ms: int) -> bool:
         """Sign one of ``signed``; False if it was refused instead."""
         seq = self.signer.next_seq
+        if self.encrypt and _outgrows_blob(message):
+            reason = f"with the {OVERHEAD_BYTES} bytes of encryption, the message exceeds 2 MiB"
+            message.receipt = Receipt(
+                verdict=VerdictKind.IGNORE, code=Code.BLOB_TOO_LARGE, reason=reason
+            )
+            self._end(message, "refused")
+            return False
         try:
             header, sidecar, blob = self._header(message, now_ms)
         except QuotaError as error:
@@ -456,16 +474,19 @@ class SigningQueue:
 
     def _header(self, message: QueuedMessage, now_ms: int) -> tuple[bytes, bytes, bytes]:
         """Sign for the next sequence; return the header, its sidecar and its blob."""
+        payload, columns = message.payload, message.columns
+        if self.encrypt is not None:
+            payload, columns = self.encrypt(message, now_ms)
         while True:
             # Not from the injected generator: the seed hides the records that an excerpt omits.
             seed = secrets.token_bytes(SEED_BYTES) if message.is_pack else b""
             header, sidecar, blob = self.signer._sign(  # noqa: SLF001
-                message.payload,
+                payload,
                 now_ms,
                 message.ciphertext,
                 kzg=message.kzg,
                 seed=seed,
-                columns=message.columns,
+                columns=columns,
             )
             if self._reserve(header):
                 return header.encode(), sidecar, blob

@@ -49,9 +49,10 @@ class PageFilter:
                 self._refused[cursor_of(each.header)] = refused
         return found
 
-    def refused(self, cursor: str | None) -> list[Refused]:
+    def refused(self, cursor: str | None, unopened: Iterable[Refused]) -> list[Refused]:
         """Log and return what was refused, but not what the page before a cursor will have."""
         found = [each for at, each in sorted(self._refused.items()) if at >= (cursor or "")]
+        found += unopened
         log = EventLog(self._topics.named[0])
         for each in found:
             log(each)

@@ -20,6 +20,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from luxrelay.bus import NamespaceId, topic_namespace
+from luxrelay.bus.encryption.keyring import Keyring, has_keyring
 from luxrelay.bus.policies.owner_policy import OwnerPolicy
 from luxrelay.bus.policies.policy_chain import Version
 from luxrelay.bus.policies.policy_pages import PAGES_MAX, PolicyPage, node_cursor
@@ -108,6 +109,29 @@ class PolicyWatch(Activity):
         self._has_warned = False
         self._node_source = 0
         """The relay that gave the last node."""
+        self._is_encrypted = False
+        """A relay has shown a version with a keyring, be it the newest or not."""
+        self._keyring: tuple[Version | None, Keyring | None] = None, None
+
+    @property
+    def keyring(self) -> Keyring | None:
+        """That of the newest version, if the topic is encrypted; any thread may read it.
+
+        Raises:
+            PolicyError: the keyring is malformed, or the newest version has dropped it.
+        """
+        newest, (known, keyring) = self.policy.newest, self._keyring
+        if newest is not None and newest is not known:
+            keyring = Keyring.of(newest.record.policy)
+            self._keyring = newest, keyring
+        if keyring is None and newest is not None and self._is_encrypted:
+            # Honest relays refuse such a version, but a dishonest one may have kept it.
+            what = (
+                f"the topic is encrypted, but a relay shows a version {newest.number} without keys"
+            )
+            hint = "leave that relay out, or have the owner sign a later version with the keys"
+            raise PolicyError(what, where=self.name, hint=hint)
+        return keyring
 
     @property
     def has_absent_relay(self) -> bool:
@@ -158,6 +182,26 @@ class PolicyWatch(Activity):
             hint = "have the owner list keys or addresses, or read the topic without `owners`"
             what = f"{obstacle}, which a client cannot check"
             raise PolicyError(what, where=self.name, hint=hint)
+
+    async def keyring_for_sending(self) -> Keyring | None:
+        """Return `keyring` once it is fresh; without any version, raise `PolicyError`.
+
+        A sender must not take a missing policy for a plain one, since relays could hide it.
+        """
+        called_at = self._runtime.now()
+        if not self.is_fresh():
+            await self.refresh(-math.inf)
+        if self.policy.newest is None:
+            await self.refresh(called_at)
+        if self.policy.newest is None:
+            raise PolicyError(
+                f"no relay shows a policy of the named owner {self.policy.named.hex()}, so it is "
+                "not known whether the topic is encrypted",
+                where=self.name,
+                hint="check the address; the owner makes a policy with `luxrelay readers add` or "
+                "`luxrelay policy publish`. To send without one, name no owner for this topic",
+            )
+        return self.keyring
 
     async def fetch(self, node: bytes) -> None:
         """Get a node of a retired key's list, or raise `ClientUnreachableError`."""
@@ -252,6 +296,10 @@ class PolicyWatch(Activity):
                 self._merged,
                 self._merged.merged(page.documents, core.network.name),
             )
+            if page.documents and not self._is_encrypted:
+                alone = OwnerPolicy(before.topic, before.named)
+                shown = alone.merged(page.documents, core.network.name).newest
+                self._is_encrypted = shown is not None and has_keyring(shown.record.policy)
             if self.other_owner is None:
                 self.other_owner = self._merged.other_owner(page.documents, core.network.name)
             source.cursor = page.cursor

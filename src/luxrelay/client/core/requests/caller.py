@@ -9,15 +9,20 @@ Source: docs/how-to/request-and-reply.md.
 import math
 from collections.abc import Callable, Sequence
 from contextlib import aclosing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final
 
 from luxrelay.base.parsing.text import clean
+from luxrelay.bus.encryption.keyring import TopicSecrets
+from luxrelay.bus.encryption.keys import key_id, new_secret, public_key_of
+from luxrelay.bus.encryption.records import RecordDecryptor
 from luxrelay.bus.records.envelope import MARKER
 from luxrelay.bus.sidecar import TFHECiphertext
 from luxrelay.client.core.activity import Activity, not_open
 from luxrelay.client.core.client import ClientCore
 from luxrelay.client.core.lanes.lane import PublishLane
+from luxrelay.client.core.owners.watch import PolicyWatch
 from luxrelay.client.core.ports import Flag, ReadRelay
 from luxrelay.client.core.requests.envelopes import (
     ID_BYTES,
@@ -27,6 +32,7 @@ from luxrelay.client.core.requests.envelopes import (
     unwrapped,
 )
 from luxrelay.client.core.requests.reply_topic import ReplyTopic
+from luxrelay.client.core.topics import namespace_of
 from luxrelay.errors import ClientArgumentError, RequestFailedError, RequestTimeoutError
 
 TIMEOUT_S: Final = 10.0
@@ -77,6 +83,10 @@ class ServiceCaller(Activity):
         self._advice, self._advised_at = "", -math.inf
         self.calls = 0
         """The number of requests in progress."""
+        self._watch = core.owners.get(namespace_of(topic))
+        self._reply_key = b""
+        self._decryptor: RecordDecryptor | None = None
+        """Both are made at the first request to an encrypted topic."""
 
     async def open(self) -> None:
         """Return once no reply can be missed; the subscription goes on if this is cancelled."""
@@ -108,7 +118,9 @@ class ServiceCaller(Activity):
                 left_ms = math.ceil(1000 * (until - self._runtime.now()))
                 deadline_ms = self._core.relay_time_ms() + left_ms
                 await self.open()
-                message = encode_request(request_id, deadline_ms, payload)
+                if self._watch is not None and self._decryptor is None:
+                    await self._core.first(partial(self._expect_encryption, self._watch))
+                message = encode_request(request_id, deadline_ms, self._reply_key + payload)
                 await self._lane(self._topic).publish(message, ciphertext, wait_s=math.inf)
                 stored = True
                 # Before the deadline, so that the question does not prolong the call.
@@ -130,6 +142,14 @@ class ServiceCaller(Activity):
             error.reason, error.responder = reply.text, reply.header.sender_address
             raise error
         return reply
+
+    async def _expect_encryption(self, watch: PolicyWatch) -> None:
+        """Make the key for replies, if the service's topic is encrypted."""
+        if await watch.keyring_for_sending() and self._decryptor is None:
+            secret = new_secret()
+            self._reply_key = public_key_of(secret)
+            own = TopicSecrets(watch.policy.topic, {key_id(self._reply_key): secret})
+            self._decryptor = RecordDecryptor(own)
 
     def _ask_advice(self) -> None:
         async def ask() -> None:
@@ -157,9 +177,15 @@ class ServiceCaller(Activity):
             return
         request_id, reply, ok = decoded
         pending = self._pending.get(request_id)
-        if pending is not None and pending.reply is None:
-            pending.reply, pending.ok = reply, ok
-            pending.ended.set()
+        if pending is None or pending.reply is not None:
+            return
+        if self._decryptor is not None:
+            opened = self._decryptor.decrypt(reply.header.sender_address, ([reply.payload], None))
+            if opened.failures:  # anybody can see the request's id, but only a reader this key
+                return
+            reply = replace(reply, payload=opened.payloads[0])
+        pending.reply, pending.ok = reply, ok
+        pending.ended.set()
 
 
 class Callers:

@@ -6,6 +6,8 @@
 Attributes follow that line in a message envelope; a reply has one only if its request had.
 A reply names the address that *signed* the request, never one that the request states. So nobody
 can make a responder sign a reply to another caller, not even by copying that caller's id.
+At an encrypted topic, the caller puts a public key before its bytes, and the reply's bytes are
+encrypted for that key.
 There is no I/O here.
 """
 
@@ -15,6 +17,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from luxrelay.bus import MsgHeader
+from luxrelay.bus.encryption.keys import KEY_BYTES, is_usable
 from luxrelay.bus.model.groups import REQUEST_LINE
 from luxrelay.bus.records.envelope import unwrap
 
@@ -37,6 +40,8 @@ class Request:
     """What the caller has signed with the payload."""
     accepts_attributes: bool = False
     """The caller gave ``attributes``, perhaps empty ones, so the reply may have some."""
+    _reply_key: bytes = field(default=b"", repr=False)
+    """At an encrypted topic, the caller's public key for the reply."""
 
     @property
     def text(self) -> str:
@@ -75,13 +80,18 @@ def encode_request(request_id: str, deadline_ms: int, payload: bytes) -> bytes:
     return b"REQ1 %b %d\n%b" % (request_id.encode(), deadline_ms, payload)
 
 
-def decode_request(header: MsgHeader, blob: bytes) -> Request | None:
+def decode_request(header: MsgHeader, blob: bytes, *, is_encrypted: bool = False) -> Request | None:
     """Return the request in a message; None if the message is not a request."""
     if (line := REQUEST_LINE.match(blob)) is None:
         return None
-    envelope, payload = unwrap(blob[line.end() :])
+    start = line.end() + KEY_BYTES * is_encrypted
+    reply_key = blob[line.end() : start]
+    if is_encrypted and not is_usable(reply_key):
+        return None
+    envelope, payload = unwrap(blob[start:])
     attributes = envelope.attributes if envelope else {}
-    return Request(payload, header, line[1].decode(), int(line[2]), attributes, bool(envelope))
+    named = line[1].decode(), int(line[2])
+    return Request(payload, header, *named, attributes, bool(envelope), reply_key)
 
 
 def reply_prefix(caller: bytes) -> bytes:

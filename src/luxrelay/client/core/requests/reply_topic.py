@@ -21,6 +21,7 @@ from luxrelay.errors import (
     ClientRefusedError,
     ClientUnreachableError,
     LuxRelayError,
+    PolicyError,
 )
 
 
@@ -78,6 +79,7 @@ class ReplyTopic:
                         self._away = False
                         if not is_open:
                             await self._owners.open(self._topics.names)
+                            self._require_plain()
                         is_open = True
                         yield None
                     # The relay's filters only save traffic; they are not trusted.
@@ -92,6 +94,13 @@ class ReplyTopic:
         except ClientRefusedError as error:
             error.where = f"{self.name}, the topic of the replies; {error.where}"
             raise
+
+    def _require_plain(self) -> None:
+        watches = map(self._core.owners.get, self._topics.names)
+        if any(each is not None and each.keyring for each in watches):
+            what = "the topic of the replies cannot have readers"
+            hint = "choose another; the replies to encrypted requests are encrypted anyway"
+            raise PolicyError(what, where=self.name, hint=hint)
 
     async def advice(self) -> str:
         """Return why a partner's reply may not arrive; empty outside a consortium."""

@@ -11,6 +11,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from luxrelay.bus import sender_address
+from luxrelay.bus.encryption.records import RecordEncryptor
 from luxrelay.client.core.activity import LOG, Activity, Receiving
 from luxrelay.client.core.client import ClientCore
 from luxrelay.client.core.groups.member import GroupMember
@@ -20,6 +22,7 @@ from luxrelay.client.core.ports import ReadRelay
 from luxrelay.client.core.requests.envelopes import Request, decode_request, encode_reply
 from luxrelay.client.core.requests.reply_topic import ReplyTopic
 from luxrelay.client.core.subscriptions.subscription import ClientSubscription
+from luxrelay.client.core.topics import namespace_of
 
 _WARNING_EVERY_S: Final = 60.0
 _ENDING_S: Final = 5.0
@@ -73,7 +76,9 @@ class RequestService(Activity):
         now, in_group = self._runtime.now, isinstance(self._reader, GroupMember)
         until = now() + (math.inf if timeout_s is None else timeout_s)
         while message := await self._reader.take(until - now(), receiving):
-            request = decode_request(message.header, message.payload)
+            request = decode_request(
+                message.header, message.payload, is_encrypted=message.encrypted
+            )
             if request is not None and self._is_awaited(request):
                 if in_group:
                     self._open[message.header.content_id] = request, message
@@ -86,6 +91,11 @@ class RequestService(Activity):
 
     async def reply(self, request: Request, payload: bytes, *, ok: bool) -> None:
         """Publish a reply; once it is stored, the request is finished."""
+        if reply_key := request._reply_key:  # noqa: SLF001
+            own = self._core.decryption.key
+            assert own is not None, "it has decrypted the request"
+            origin = namespace_of(self._topic), sender_address(own.public_field)
+            (payload,), _ = RecordEncryptor(reply_key, *origin).encrypt(([payload], None))
         reply = encode_reply(request, payload, ok=ok)
         await self._lane(self._replies.name).publish(reply, wanted=self._patience())
         if (found := self._open.pop(request.header.content_id, None)) is not None:

@@ -19,9 +19,10 @@ from typing import TypeGuard, cast
 from weakref import WeakValueDictionary
 
 from luxrelay.bus.model.events import Beyond, Missed
-from luxrelay.bus.seq_ranges import SeqRanges, union
+from luxrelay.bus.seq_ranges import SeqRanges, inside, of_seqs, union
 from luxrelay.client.core.activity import Receiving
 from luxrelay.client.core.client import ClientCore
+from luxrelay.client.core.decryption import refusals_of
 from luxrelay.client.core.message import MessageSource, TopicMessage, content_of
 from luxrelay.client.core.ports import ReadRelay
 from luxrelay.client.core.reader.actions import Passed
@@ -36,6 +37,7 @@ from luxrelay.client.core.subscriptions.open_pack import Handling, OpenPack, unr
 from luxrelay.client.core.subscriptions.recorder import PositionRecorder
 from luxrelay.client.core.topics import Topics
 from luxrelay.client.values import Event, Message
+from luxrelay.errors import DecryptionError
 
 
 def _in_order(event: Queued) -> TypeGuard[Message]:
@@ -85,6 +87,11 @@ class SubscriberDelivery:
         self._handover: ThreadHandover | None = None
         self.jobs: WeakValueDictionary[int, UnackedMessage] = WeakValueDictionary()
         """The messages with an ``ack`` of their own that the application still refers to."""
+        self.unopened: tuple[Message, MessageSource] | None = None
+        """The first of the queue, if `settle_unopened` has to precede `take_first`."""
+        self._settled: tuple[Message, MessageSource] | None = None
+        self._asked: tuple[Queued | None, float] = None, 0.0
+        """The last event of the queue when the relays were asked for keys, and that time."""
 
     @property
     def has_unsaved_message(self) -> bool:
@@ -115,17 +122,57 @@ class SubscriberDelivery:
         return taken
 
     def _open(self, message: Message, number: int, receiving: Receiving) -> Opened | None:
-        """Return the first that the application gets of a message, unless it has had all."""
+        """Return the first that the application gets of a message.
+
+        None if it has had all, or if records do not decrypt and `settle_unopened` has to decide.
+        """
         topic, network = self._topics.of(message), self._core.bound_network
-        source = MessageSource(message.header, content_of(message), topic, network)
+        if (settled := self._settled) is not None and settled[0] is message:
+            source = settled[1]
+        else:
+            source = MessageSource(message.header, content_of(message), topic, network)
+            if self._core.owners or source.has_marker:
+                self._core.decryption.open(source, message.parent)
+            if source.failures:
+                self.unopened = message, source
+                return None
         if not source.is_pack:
+            if source.failures:
+                return None
             return self._make(source, message.late, number, 0), receiving
         handled = self._handled_of(message)
+        if source.failures:  # they have been reported
+            handled = union(handled, of_seqs(sorted(source.failures)))
         if self.acks or message.late:
             pack = OpenPack(source, handled, partial(self._make, source, message.late, number))
         else:
             pack = OpenPack(source, handled, source.message)
         return None if (first := pack.take(receiving)) is None else (first, pack)
+
+    async def settle_unopened(self) -> None:
+        """Have the records that do not decrypt reported ahead of their message, or raise."""
+        if self.unopened is None:
+            return
+        message, source = self.unopened
+        last, since = self._asked
+        # One question serves all that was queued then, or a flood would cost one for each message.
+        if self._queue and not any(each is last for each in self._queue):
+            last, since = self._asked = self._queue[-1], self._core.runtime.now()
+        try:
+            await self._core.decryption.settle(source, message.parent, since, waits=True)
+        except DecryptionError:
+            self._asked = None, 0.0  # the owner may have added this reader by the next call
+            raise
+        finally:
+            self.unopened = None
+        self.take_back()
+        is_new = self._settled is None or self._settled[0] is not message
+        if is_new and self._queue and self._queue[0] is message:  # another task may have been first
+            self._settled = message, source
+            handled = self._handled_of(message)
+            due = [index for index in sorted(source.failures) if not inside(handled, index)]
+            for event in reversed(refusals_of(source, due)):
+                self._queue.put_at(0, event)
 
     def _handled_of(self, pack: Message) -> SeqRanges:
         name = short_id(pack.header)
@@ -234,6 +281,7 @@ class SubscriberDelivery:
         """Take the first event of the queue; return it if it is a message for the application."""
         # An event leaves the queue only once it is recorded: the next one moves the position.
         event, report = self._queue[0], None
+        self.unopened = None
         if not isinstance(event, Message):
             report = self.note(event)
         elif opened := self._open(event, self.acks.count if self.acks else 0, receiving):
@@ -245,6 +293,8 @@ class SubscriberDelivery:
             if isinstance(handling, OpenPack):
                 self.resume_pack(handling)
             return taken
+        elif self.unopened is not None and self.unopened[0] is event:
+            return None
         elif not event.excerpt:  # all its records are handled
             self.note(Passed(event))
         self._queue.drop_first()

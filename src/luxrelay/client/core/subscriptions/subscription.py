@@ -243,7 +243,16 @@ class ClientSubscription(Activity):
                 self.acks.require_room()
             if taken := self.delivery.take_first(receiving):
                 return taken
+            if self.delivery.unopened is not None and not await self._settle_unopened(until):
+                return None
         return None
+
+    async def _settle_unopened(self, until: float) -> bool:
+        """Return False after the timeout; even a call that only polls gets time for an answer."""
+        with self._runtime.timeout(max(until - self._runtime.now(), self._core.failover_s)):
+            await self.delivery.settle_unopened()
+            return True
+        return False
 
     async def _await_event(self, until: float) -> bool:
         if self._log.needs_snapshot:  # messages that are not delivered have records too

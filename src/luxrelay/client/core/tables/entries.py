@@ -35,6 +35,8 @@ class VerifiedEntry(NamedTuple):
 
     message: Message
     records: dict[str, Version[TopicMessage]]
+    unopened: MessageSource | None = None
+    """Its source, until the relays have been asked about the records that do not decrypt."""
 
 
 class EntryReader:
@@ -72,6 +74,7 @@ class EntryReader:
             verify = partial(self._verify, new, checks)
             is_small = sum(len(each.message) for each in new) <= _INLINE_BYTES_MAX
             verified = verify() if is_small else await core.runtime.compute(verify)
+            verified = [await self._settled(x, arrived_at) if x.unopened else x for x in verified]
             for each in verified:
                 self._remember(each)
         found = [*filter(None, cached), *verified]
@@ -107,20 +110,27 @@ class EntryReader:
         messages = [self._topics.checked(each[0]) for each in decoded]
         checks._check_all(messages)  # noqa: SLF001
         pairs = zip(messages, entries, strict=True)
-        return [VerifiedEntry(x, self._records(x, entry.records)) for x, entry in pairs]
+        return [self._entry(message, entry.records) for message, entry in pairs]
 
-    def _records(self, message: Message, listed: int) -> dict[str, Version[TopicMessage]]:
+    async def _settled(self, entry: VerifiedEntry, arrived_at: float) -> VerifiedEntry:
+        message, records, source = entry
+        assert source is not None
+        await self._core.decryption.settle(source, message.parent, arrived_at)
+        return VerifiedEntry(message, _versions(source, [each[1] for each in records.values()]))
+
+    def _entry(self, message: Message, listed: int) -> VerifiedEntry:
         if is_private_retry(message.blob):
-            return {}
+            return VerifiedEntry(message, {})
         try:
             content = content_of(message)
         except ProofError as error:
             what = f"an excerpt does not match its header: {error.what}"
             raise ClientRemoteError(what, where=self.topic) from error
         source = MessageSource(message.header, content, self.topic, self._core.bound_network)
-        order, present = message_order(message.header), frozenset(source.indexes)
-        records = map(source.message, filter(present.__contains__, indexes_of(listed)))
-        return {x.key: (order, x.index, x.deleted, x) for x in records if x.key is not None}
+        self._core.decryption.open(source, message.parent)
+        indexes = filter(frozenset(source.indexes).__contains__, indexes_of(listed))
+        unopened = source if source.failures else None
+        return VerifiedEntry(message, _versions(source, indexes), unopened)
 
     def _remember(self, entry: VerifiedEntry) -> None:
         # By the records that it really has, or a lying relay's entry would stand for an honest one.
@@ -129,6 +139,11 @@ class EntryReader:
             self._cached_records += _weight(entry)
         while self._cached_records > _CACHED_RECORDS_MAX:
             self._cached_records -= _weight(self._cache.popitem(last=False)[1])
+
+
+def _versions(source: MessageSource, indexes: Iterable[int]) -> dict[str, Version[TopicMessage]]:
+    order, records = message_order(source.header), map(source.message, indexes)
+    return {x.key: (order, x.index, x.deleted, x) for x in records if x.key is not None}
 
 
 def _weight(entry: VerifiedEntry) -> int:

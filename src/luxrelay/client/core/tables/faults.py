@@ -60,6 +60,7 @@ def require_not_overwritten(merge: TableMerge[TopicMessage], topic: str, key: st
 def value_of(merge: TableMerge[TopicMessage], topic: str, key: str) -> TopicMessage | None:
     """Return a key's newest record, or None; raise if it is erased, or not known."""
     if (version := merge.values.get(key)) is not None:
+        _ = version[3].payload  # raises for a record that does not decrypt
         return version[3]
     require_not_overwritten(merge, topic, key)
     if merge.is_erased(key):

@@ -361,7 +361,7 @@ def policies_json(found: Policies) -> dict[str, Any]:
             for origin, records in (("configured", found.configured), ("received", found.received))
             for each in records
         ],
-        "rivals": [_version_json(each) for each in found.rivals],
+        "rivals": [_version_json(x) | {"document": to_hex(x.document)} for x in found.rivals],
         "closures": [
             {"policyHash": to_hex(each.policy_hash), "messages": len(each.listed)}
             for each in found.closures

@@ -513,7 +513,14 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
                 )
             ),
             "rivals": list_of(
-                _object({"version": _COUNT, "policyHash": bytes_in_hex(32), "activationMs": _U64})
+                _object(
+                    {
+                        "version": _COUNT,
+                        "policyHash": bytes_in_hex(32),
+                        "activationMs": _U64,
+                        "document": _TEXT,
+                    }
+                )
             ),
             "closures": list_of(_object({"policyHash": bytes_in_hex(32), "messages": _COUNT})),
             "packs": {"type": "boolean"},

@@ -37,6 +37,7 @@ from luxrelay.bus.rules.semantics import (
 )
 from luxrelay.bus.rules.validity import PoliciesByHash, PolicyHistory
 from luxrelay.node.core.commit.rates import NodeRates, policy_rate
+from luxrelay.node.core.commit.replaced_key import REPLACED_KEY
 
 RECORDS_MAX: Final = 8_192
 """Beyond this the oldest is dropped, and made again at its lane's next message."""
@@ -55,7 +56,9 @@ class RuleTable:
     def __init__(self, rules: tuple[ContextRule, ...], *, live: bool, vouched: bool) -> None:
         self.all, self.live, self.vouched = rules, live, vouched
         self.of_message = tuple(each for each in rules if each not in _LANE_RULES | _OPTIONAL_RULES)
-        admission = () if vouched else (*ADMISSION_RULES, *PROVEN_RULES)
+        self.admission = (*ADMISSION_RULES, REPLACED_KEY) if live else ADMISSION_RULES
+        """Asked only of a message that is not stored yet, and that no peer has vouched for."""
+        admission = () if vouched else (*self.admission, *PROVEN_RULES)
         self.of_lane = (*(each for each in rules if each in _LANE_RULES), *admission)
 
 

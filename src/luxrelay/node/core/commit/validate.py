@@ -42,7 +42,6 @@ from luxrelay.bus.finality import FinalityOracle
 from luxrelay.bus.records.pack import format_of
 from luxrelay.bus.rules.limits import _LaneBuckets
 from luxrelay.bus.rules.semantics import (
-    ADMISSION_RULES,
     FREE_ONLY,
     ORDER_RULES,
     PROVEN_RULES,
@@ -447,7 +446,7 @@ class Validator:
             if header.tfhe_sidecar is not None and not self._signs_sidecars():
                 return UNSIGNED_SIDECAR
             context = replace(segment.context, fees=FREE_ONLY) if batch.own else segment.context
-            if not (verdict := check_context(header, context, ADMISSION_RULES)).accepted:
+            if not (verdict := check_context(header, context, segment.rules.admission)).accepted:
                 return verdict
         return self._around(batch, row, segment.context.now_ms)
 

@@ -19,6 +19,7 @@ from luxrelay.base.os import fs
 from luxrelay.base.os.files import make_folder, read_bounded, sync_folder, write_whole
 from luxrelay.bus import NamespaceId
 from luxrelay.bus.constants import LIVE_TOLERANCE_MS
+from luxrelay.bus.encryption.keyring import check_keys_kept
 from luxrelay.bus.policies.authorization import identity_access
 from luxrelay.bus.policies.closure import ClosurePart
 from luxrelay.bus.policies.policy_chain import PolicyChain, Version, decode_document, started
@@ -325,6 +326,9 @@ def _with_versions(
             continue
         if not merged.has(each) or (ours is not None and ours.record.activation_ms <= now_ms):
             raise _superseded(each, held)
+        check_keys_kept(
+            merged.by_number.get(each.number - 1, each).record.policy, each.record.policy
+        )
         if not backdate:
             _require_timely(each, now_ms)
     return merged.with_others(started(held.tail, now_ms), vouched=True)

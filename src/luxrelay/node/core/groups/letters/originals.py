@@ -134,7 +134,7 @@ def _message_of(
     parts: RelayParts, letter: DeadLetter, header: MsgHeader, content: bytes
 ) -> StoredMessage | None:
     """Return the original, without an expiry; from the store if the letter proves too little."""
-    if letter.payload is not None:
+    if letter.payload is not None or letter.encrypted:
         blob = None if letter.excerpt else content
         return StoredMessage(header.encode(), blob, parts.clock_ms(), 0, excerpt=letter.excerpt)
     for message in parts.store.get_contents([header.content_id], parts.clock_ms())[0]:

@@ -1,0 +1,1 @@
+"""readers: who may read an encrypted topic."""
