@@ -118,8 +118,7 @@ def encrypted_for(policy, topic, text, key=None):
 def test_every_way_of_reading_gives_what_was_sent(firms, orders, pack):
     count = 700 if pack else 5
     sent = [
-        (f"{NAME} {n}", {"who": NAME} if n % 2 else {}, f"{n}", f"o-{n % 3}")
-        for n in range(count)
+        (f"{NAME} {n}", {"who": NAME} if n % 2 else {}, f"{n}", f"o-{n % 3}") for n in range(count)
     ]
     with firms.client("shop", orders, pack=pack) as shop:
         for text, attributes, job_id, key in sent:
