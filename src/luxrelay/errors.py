@@ -78,7 +78,7 @@ _ENTRIES: Final = (
     ),
     ErrorEntry(
         "bus.key",
-        "The key bytes do not match the signature scheme.",
+        "The bytes of the signing key do not match the signature scheme.",
         "Check the scheme byte and the key length.",
     ),
     ErrorEntry(
@@ -214,7 +214,7 @@ _ENTRIES: Final = (
     ErrorEntry(
         "channel.state",
         "The saved state of the channel cannot be read or written.",
-        "Check the disk and the key; a newer version may have written it.",
+        "Check the disk and the encryption key; a newer version may have written it.",
     ),
     ErrorEntry(
         "channel.messaging",
@@ -323,7 +323,7 @@ _ENTRIES: Final = (
     ),
     ErrorEntry(
         "gateway.no_table",
-        "The topic does not keep the newest record of each key.",
+        "The topic does not keep the newest record of each record key.",
         "Set keep_latest = true for it, at every relay.",
     ),
     ErrorEntry(
@@ -403,7 +403,7 @@ _ENTRIES: Final = (
     ),
     ErrorEntry(
         "client.erased",
-        "An operator has erased the newest record of the key.",
+        "An operator has erased the newest record of the record key.",
         "Treat the key as having no value; a new record gives it one again.",
     ),
     ErrorEntry(

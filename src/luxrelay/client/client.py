@@ -737,7 +737,7 @@ class AsyncClient(OpensOnUse):
             await self._lanes.open(self._state)
 
     async def _end_parts(self) -> None:
-        """End those that were opened while the client flushed."""
+        """End the parts that were opened while the client flushed."""
         for part in list(self._parts):
             await part._end()  # noqa: SLF001
 

@@ -35,7 +35,7 @@ class GatewayOptions:
     """One address or several; None for a context of the machine that runs the task."""
     context: str | None = None
     token_file: str | Mapping[str, str] | None = None
-    """For all gateways, or by address; likewise ``token_variable``."""
+    """One file for all gateways, or one for each address; likewise ``token_variable``."""
     token_variable: str | Mapping[str, str] | None = None
     token_in_clear: bool = False
     tls_ca: str | None = None

@@ -96,7 +96,7 @@ class BatchCounts:
     idle: bool = False
     """It had nothing to read, and only brings the checkpoint up to date."""
     warnings: tuple[str, ...] = ()
-    """Those of its tasks, and the relays that have served bad copies."""
+    """The warnings of the batch's tasks, and the relays that have served bad copies."""
 
 
 class StreamStoppedError(Exception):

@@ -153,7 +153,7 @@ class DeadLetter:
     def join(
         cls, first: bytes, second: bytes, bound_network: str = "", *, unproven: bool = False
     ) -> DeadLetter:
-        """Like `decode`, for the payloads of a ``part`` 1 and of its sender's next message."""
+        """Decode a letter from the payloads of a ``part`` 1 and of its sender's next message."""
         letter, follows = cls._parse(first)
         rest = first.partition(b"\n")[2] + second.partition(b"\n")[2]
         follows = "blob" if letter.index is None else follows

@@ -25,7 +25,7 @@ _AIM: Final = 0.9
 _FIRST_RATIO: Final = 4.0
 """Usual for text."""
 _UNTRIED_PACKS: Final = 7
-"""After a pack that did not shrink, so many are not compressed."""
+"""After a pack that did not shrink, this many are not compressed."""
 _SAVED_BYTES_MIN: Final = 1024
 """A lone record is worth a second signature if its compression saves this much."""
 _STEPS: Final = 256, 16, 1

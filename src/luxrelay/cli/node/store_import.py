@@ -240,7 +240,7 @@ class Refusals:
     named: list[str] = field(default_factory=list)
 
     def add(self, line: str) -> None:
-        """Count one."""
+        """Count one refusal."""
         self.count += 1
         if len(self.named) < _NAMED_MAX:
             self.named.append(line)

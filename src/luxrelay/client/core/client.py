@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from luxrelay.client.core.owners.watch import PolicyWatch
 
 _LIMITS_FRESH_S: Final = 5.0
-"""So long, one answer serves all lanes that begin at a relay."""
+"""For this long, one answer serves all lanes that begin at a relay."""
 _OTHER_CLOCKS_S: Final = 2.0
 """Seconds for which the other relays are waited for, when the clocks differ."""
 _OTHER_VOTES_S: Final = 1.0
@@ -103,7 +103,7 @@ class ClientCore[Port: LaneRelay]:
         self._votes: dict[str, str] = {}
         """What each relay, by its address, has last said of `bound_network`."""
         self._peer_ids: dict[str, object] = {}
-        """Likewise of its peer id, when it first answered."""
+        """Maps each relay to the peer id that it gave when it first answered."""
         self.first_limits = Limits()
         """The limits that the first relay to answer has stated."""
         self.is_open = False
@@ -126,7 +126,7 @@ class ClientCore[Port: LaneRelay]:
             getattr(each, "uplink", None) or Uplink(runtime, measured=False)
             for each in relays.clients
         ]
-        """To each relay; a transport that measures its link has its own."""
+        """The uplink to each relay; a transport that measures its link has its own."""
         self._known = [_Known(Signal(runtime)) for _ in relays.clients]
         # Not the loop's time: uvloop's stands still during a turn, which would look like an error.
         self.clocks = RelayClocks(runtime.monotonic, runtime.wall_ms, relays.places)
@@ -334,7 +334,7 @@ class ClientCore[Port: LaneRelay]:
             LOG.warning("%s may lack messages; %s", what, reason)
 
     def pause_s(self, failures: int) -> float:
-        """Return the pause after so many failures in a row."""
+        """Return the pause after a number of failures in a row."""
         return RETRY.pause_s(failures, self.runtime.rng)
 
     async def any_relay[Result](

@@ -36,7 +36,7 @@ class Task(Protocol):
     """A job that runs beside its starter."""
 
     def cancel(self) -> None:
-        """End it at its next wait."""
+        """End the task at its next wait."""
 
     async def ended(self) -> None:
         """Return when it has ended, also in a task that is cancelled."""
@@ -46,7 +46,7 @@ class BasicRuntime(Protocol):
     """The part of a `Runtime` that following a stream needs; it can do without an event loop."""
 
     rng: random.Random
-    """For pauses; it need not be unpredictable."""
+    """Draws the lengths of pauses; it need not be unpredictable."""
 
     def now(self) -> float:
         """Return the seconds by which `sleep` and `timeout` go."""
@@ -79,7 +79,7 @@ class Runtime(BasicRuntime, Protocol):
         """End a block without an error; with ``shield``, no cancellation ends it earlier."""
 
     def flag(self) -> Flag:
-        """Return one that is not set."""
+        """Return a new flag that is not set."""
 
     def spawn(self, job: Job[None]) -> Task:
         """Start a job that raises no `Exception`."""
@@ -102,11 +102,11 @@ class Limits:
     """A relay's description of itself."""
 
     document: Mapping[str, Any] = field(default_factory=dict)
-    """As ``GET /v1/limits`` has it; a missing number means no limit."""
+    """The answer of ``GET /v1/limits``; a missing number means no limit."""
     time_ms: int | None = None
     """Its clock when it answered; None if it does not say."""
     conditional: bool = False
-    """It was reached as a `ConditionalRelay`."""
+    """Whether the relay was reached as a `ConditionalRelay`."""
     impaired: Impairments = field(default_factory=dict)
 
     def number(self, name: str, otherwise: float) -> float:
@@ -275,7 +275,7 @@ class Stream(Protocol):
         """Send a member's report."""
 
     async def aclose(self) -> None:
-        """End it; a `receive` that waits in another task raises."""
+        """End the stream; a `receive` that waits in another task raises."""
 
 
 class Probe(Protocol):

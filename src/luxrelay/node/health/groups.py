@@ -119,7 +119,7 @@ def _sooner_or_longer(runner: GroupRunner) -> str:
     elif runner.record.settings.ordered:
         sooner = "speed up its workers, which run one job of a sender at a time"
     elif runner.record.settings.by_key:
-        sooner = "add workers, or speed them up, since they run one job of a key at a time"
+        sooner = "add workers, or speed them up, since they run one job of a record key at a time"
     else:
         sooner = "add workers"
     return f"{sooner}, or raise the topic's ttl_ms at each relay, which covers stored jobs too"

@@ -88,9 +88,10 @@ class Ledger:
         self.time_hint = 0
         """A lower bound of all timestamps, so that a scan for the oldest skips the tombstones."""
         self.blob_hint = b""
-        """If blobs are limited: no message before this ``times`` key has a blob."""
+        """If blobs are limited, no message before this ``times`` key has a blob."""
         self.cache_hint = b""
-        """The same for the blobs that count against ``blob_cache_bytes``."""
+        """No message before this ``times`` key has a blob that counts against
+        ``blob_cache_bytes``."""
         self._config = config = config or RelayStoreConfig()
         self.hot = HotCache(config)
         """The newest slots."""

@@ -37,14 +37,14 @@ class _Piece(NamedTuple):
     """The records of one pack, or of some adjacent plain messages."""
 
     messages: np.ndarray
-    """For each, the row of its message."""
+    """Has for each record the row of its message."""
     numbers: np.ndarray
     """Its index plus one; 0 for a plain message."""
     payload: pa.Array
     cells: pa.Array
     """That of a plain message is its envelope."""
     shared: MessageEnvelope = MessageEnvelope()
-    """That of a pack."""
+    """The envelope that the records of a pack share."""
 
     def without(self, indexes: list[int]) -> _Piece:
         kept = ~np.isin(self.numbers - 1, indexes)

@@ -130,7 +130,7 @@ class GroupMember(Activity):
         self.state = self.holdings.state
         self._reports = self.holdings.reports
         self.jobs = self.holdings.handles
-        """Not empty while the application refers to a job."""
+        """This set is not empty while the application refers to a job."""
         self.take_here = self.holdings.take_here
         """Does as `take` does if a message is ready; any thread may call it."""
         self._core = core

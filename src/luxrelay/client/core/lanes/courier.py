@@ -65,7 +65,8 @@ from luxrelay.errors import ClientRefusedError, ClientUnreachableError
 
 _OVERLOAD_FAILOVERS: Final = 3
 _OVERLOAD_MAX_S: Final = 15.0
-"""So that the next relay still accepts the timestamps, and a caller still waits."""
+"""A lane leaves an overloaded relay after this long, so that the next relay still accepts the
+timestamps, and a caller still waits."""
 _GOSSIP_S: Final = 2.0
 """How long a visited relay may take to get the message that is said to have a slot."""
 _LOSER_PAUSE_S: Final = (0.02, 0.1)
@@ -147,7 +148,8 @@ class Courier:
             self._keys = LaneEncryption(watch, address, kzg=sender.kzg)
 
         self.has_batch = False
-        """From signing a batch until its answer is judged; nobody else may change it meanwhile."""
+        """True from signing a batch until its answer is judged; nobody else may change it
+        meanwhile."""
         self.retries = 0
         self.progress_at = -math.inf
         self.trouble = ""

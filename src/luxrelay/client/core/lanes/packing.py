@@ -22,14 +22,15 @@ from luxrelay.client.core.lanes.run import Run
 from luxrelay.client.core.ports import LaneStatus
 
 BUSY_FROM: Final = 256
-"""About a tenth of a second of plain messages."""
+"""A sender is busy from this many records on, which is about 0.1 s of plain messages."""
 PAUSE_S: Final = 10.0
-"""A client whose queue has been empty for so long is not busy any more."""
+"""A client whose queue has been empty for this long is not busy any more."""
 PACE_S: Final = 0.025
 _ASK_EVERY_S: Final = 10.0
 """A relay allows packs only once it has met its peers, and its operator may change the setting."""
 _ASK_FIRST_S: Final = 1.0
-"""After an obstacle, which mostly ends soon after a relay's start; the pause doubles from there."""
+"""The first pause after an obstacle, which mostly ends soon after a relay's start; the pause
+doubles from there."""
 
 
 class Packing:

@@ -44,7 +44,7 @@ class QueuedMessage:
     refused_by: frozenset[int] = frozenset()
     """The relays that have got this header, and said that they did not store it."""
     asked: frozenset[int] = frozenset()
-    """Since a refusal without proof: the relays that have answered this header, or failed to."""
+    """The relays that have answered this header, or failed to, since a refusal without proof."""
     slot: ShownSlot = ShownSlot.FREE
     """What the last of them has shown."""
     vacancy: Receipt | None = None

@@ -85,7 +85,7 @@ class SigningQueue:
         """The bytes of all payloads."""
         self._unsigned: deque[QueuedMessage] = deque()
         self._drafts: deque[_Draft] = deque()
-        """For the first unsigned messages, in their order."""
+        """The drafts of the first unsigned messages, in their order."""
         self._ended: list[QueuedMessage] = []
         self._largest = -1
         """The size of the largest payload that was stored."""

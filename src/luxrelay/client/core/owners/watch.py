@@ -43,7 +43,7 @@ SavedPolicies = dict[NamespaceId, tuple[bytes, Version]]
 FRESH_PERIODS: Final = 3
 """No message is judged by a round that began longer ago."""
 _REST_S: Final = 0.2
-"""Between two rounds."""
+"""The pause between two rounds of asking the relays."""
 _REGAINED_SHARE: Final = 0.25
 """The share of the time for which a relay answers that is added to its allowance."""
 _OVERDRAWN_PERIODS: Final = 2
@@ -65,7 +65,7 @@ class _WatchingClient(Protocol):
 
 @dataclass(slots=True)
 class _Source:
-    """One relay; times are those at which rounds began."""
+    """One relay as a source of the policy; times are those at which rounds began."""
 
     index: int
     presence: RelayPresence

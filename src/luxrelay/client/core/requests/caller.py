@@ -39,7 +39,7 @@ TIMEOUT_S: Final = 10.0
 """Seconds that a caller waits by default."""
 _TIMEOUT_S_MAX: Final = 86_400
 _ADVICE_S: Final = 10.0
-"""Between two questions to the relay about why replies are late."""
+"""The pause between two requests to the relay about why replies are late."""
 _REASON_CHARS_SHOWN: Final = 400
 _CALLERS_MAX: Final = 128
 """Half of the streams that a relay allows an end user by default."""

@@ -54,7 +54,7 @@ class RequestService(Activity):
         self._core, self._topic, self._reader = core, topic, reader
         self._replies, self._lane = replies, lane
         self._open: dict[bytes, tuple[Request, TopicMessage]] = {}
-        """In a group, the requests without a reply, by content id."""
+        """Maps a content id to a group's request that has no reply yet."""
         self._warned_at = -math.inf
         self.goes_on: Callable[[], bool] | None = None
         """Set by a worker, whose end must not wait out an outage for the sake of a reply."""

@@ -692,4 +692,4 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
     ),
     "Tokens": _object({"tokens": list_of(ref("Token"))}),
 }
-"""By the names that routes refer to."""
+"""Maps the names that routes refer to, to their schemas."""

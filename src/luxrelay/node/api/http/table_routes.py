@@ -45,7 +45,7 @@ _ALL: Final = Param(
 
 
 def table_routes(relay: Relay) -> list[Route]:
-    """Return them for the public listener."""
+    """Return the routes that read tables, for the public listener."""
     return [
         read(
             "/v1/table",

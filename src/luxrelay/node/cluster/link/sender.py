@@ -127,7 +127,7 @@ class LinkSender:
             backlog.names_cursor = cursor
 
     async def _send_policies(self) -> None:
-        """Send those that the peer would otherwise replace by the open policy of its pattern."""
+        """Send the policies that the peer would otherwise replace by its pattern's open one."""
         chains = self._parts.policies.chains
         self._policies_sent &= chains.keys()
         for topic in chains.keys() - self._policies_sent:

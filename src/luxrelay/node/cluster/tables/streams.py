@@ -40,7 +40,8 @@ from luxrelay.node.store.tables.tables import TABLES_MAX
 
 _POLL_S: Final = 1.0
 _RELIST_S: Final = 30.0
-"""Then all tables are listed again, since a topic may have become shared, or got its setting."""
+"""After this long all tables are listed again, since a topic may have become shared, or got its
+setting."""
 _ANSWER_S: Final = 120.0
 _STEP_S: Final = 60.0
 """How long a refill waits for the next page of a peer. Both relays first merge what waits in the
@@ -53,7 +54,7 @@ _BEHIND: Final = "it has yet to read a peer's latest changes"
 
 @dataclass(slots=True)
 class _Followed:
-    """One table of a peer."""
+    """The state of following one table of a peer."""
 
     cursor: str = ""
     epoch: object = None

@@ -40,7 +40,8 @@ from luxrelay.node.core.commit.rates import NodeRates, policy_rate
 from luxrelay.node.core.commit.replaced_key import REPLACED_KEY
 
 RECORDS_MAX: Final = 8_192
-"""Beyond this the oldest is dropped, and made again at its lane's next message."""
+"""Beyond this many lane records the oldest is dropped, and made again at its lane's next
+message."""
 
 
 class RuleTable:

@@ -106,7 +106,7 @@ class _LaneSegment:
     buckets: _LaneBuckets | None
     """None if no rates apply."""
     counts_records: bool
-    """Only where a client publishes; peers' copies were charged there."""
+    """Records count only where a client publishes; peers' copies were charged there."""
 
     def records(self, batch: Batch, rows: Sequence[int]) -> int:
         """Return what some of its rows count towards the rates."""
@@ -183,7 +183,7 @@ class ValidatorConfig:
     kzg: bool = False
     """Accept KZG commitments."""
     network: str = ""
-    """For which fee proofs are signed."""
+    """The network for which fee proofs are signed."""
     configured_peers: frozenset[bytes] = frozenset()
     """The gossip peers that the operator has listed, by id: an address would not tell relays on one
     host apart."""
@@ -250,7 +250,7 @@ class Validator:
         return self._rates.peer_answer(peer, size)
 
     def admit_all(self, peer: bytes, count: int, size: int) -> bool:
-        """Return True when a peer may bring so many of ``size`` bytes in all; else ask `admit`."""
+        """Return True when a peer may bring these messages at once; else ask `admit`."""
         return self._rates is None or self._rates.admit_all(peer, count, size)
 
     def may_wait(self, batch: Batch) -> bool:

@@ -56,9 +56,9 @@ NEVER_MS: Final = 2**64 - 1
 KEY_BYTES: Final = 64
 """What a key's row is charged."""
 ID_BYTES: Final = 128
-"""Likewise the row of an id."""
+"""What the row of an id is charged."""
 _ENTRY_BYTES: Final = 160
-"""Likewise the rows of an entry, beside its header and its content."""
+"""What the rows of an entry are charged, beside its header and its content."""
 
 _ENTRY: Final = Struct(">BIHHHH")
 _BLOB: Final = 1
@@ -113,7 +113,7 @@ class EntryRow:
     kept: int
     """Has a bit for each record that a key row names; while it waits, for each that may enter."""
     newest: int = 0
-    """Likewise for those that are the newest of their keys."""
+    """Has a bit for each record that is the newest of its key."""
     present: int = 0
     """How many records its content has."""
     cut_at: int = 0

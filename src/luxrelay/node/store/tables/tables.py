@@ -54,7 +54,7 @@ TOO_MANY: Final = f"the store has the tables of {TABLES_MAX:,} topics, and takes
 WAITING_BYTES_MAX: Final = 16 * 1024 * 1024
 """Above this, whoever appends also folds. It bounds how long a read takes: 200,000 records."""
 OFF_MS_MAX: Final = 7 * 86_400_000
-"""A table outlasts the loss of its setting for so long, since that may be a mistake."""
+"""A table outlasts the loss of its setting for this long, since that may be a mistake."""
 _LOG_ROWS: Final = 256
 _RECENT_MS: Final = 5_000
 _MERGE_RULE: Final = "one record of a key;"
@@ -74,7 +74,7 @@ class TableRules:
     """Returns when a topic was last deleted, or 0."""
     id_window_ms: int = 3_600_000
     clock_ms: Callable[[], int] = lambda: 0
-    """For an erasure, whose caller has no clock."""
+    """Tells the time for an erasure, whose caller has no clock."""
 
 
 class TopicTables:
@@ -118,7 +118,7 @@ class TopicTables:
         self._revisions = count(1)
         self._tables: dict[NamespaceId, TopicTable] = {}
         self.lacking: dict[str, dict[bytes, str]] = {}
-        """By a topic's name and a peer, why the table could not take that peer's records."""
+        """Maps a topic's name and a peer to why the table could not take that peer's records."""
         self.in_use = False
         """Whether there is a table, or one is expected. Until then a put pays nothing for them."""
         self.load()

@@ -95,9 +95,9 @@ class TopicTable:
         """How often a peer of the cluster has begun its feed again."""
         self.is_dropped = False
         self.may_cut = True
-        """It may have sparse entries."""
+        """Whether the table may have sparse entries."""
         self.may_trim = True
-        """It may have stale entries."""
+        """Whether the table may have stale entries."""
         self.trimmed_ms = 0
         self.trimmed_bytes = 0
         """When some of those were last cut, and how large they were."""
@@ -105,7 +105,7 @@ class TopicTable:
         self.last = state.folded
         """The highest number in the feed; every lower one has been written."""
         self.waiting_bytes = 0
-        """At most what the waiting entries will add to its size."""
+        """An upper bound of what the waiting entries will add to the table's size."""
         self.excess_bytes = 0
         """The part of that which came beyond the limit, and which no put has yet had to fold."""
         while found := self.scan(rows.FEED, number_bytes(self.last + 1), _COUNTED_ROWS):

@@ -85,8 +85,8 @@ class TableWrite:
         self._repeats: dict[bytes, dict[bytes, bytes]] = {}
         """These three are by a key's hash. A repeat has the order of its original."""
         self._runs: defaultdict[bytes, dict[str, _Record]] = defaultdict(dict)
-        """By sender, the last record of each key among those that came in order and have no id.
-        Only that one can count, so a busy key is hashed and looked up once."""
+        """Maps each sender to the last record of each key among those that came in order and have
+        no id. Only that one can count, so a busy key is hashed and looked up once."""
         self._run_ends: dict[bytes, bytes] = {}
         oldest_ms = terms.now_ms - terms.ttl_ms - terms.id_window_ms
         refuses = cache(terms.refuses)
@@ -101,7 +101,7 @@ class TableWrite:
         self._old_ids: set[OpenEntry] = set()
         """The entries with ids that the rows of ids may not cover."""
         self.originals: set[bytes] = set()
-        """After `commit`: the orders of the originals that the table lacks."""
+        """After `commit`, this has the orders of the originals that the table lacks."""
         self._folded_bytes = 0
         self._parked: set[bytes] = set()
         self._withdrawn_from: list[bytes] = []

@@ -81,7 +81,7 @@ class RelayPartition(InputPartition):
     absent: frozenset[str] = frozenset()
     """The relays that have not answered for those policies."""
     awaited_ms: int = 0
-    """Until when a refusal waits for the absent relays."""
+    """The time until which a refusal waits for the absent relays."""
     holders: Mapping[bytes, Holders] | None = None
     """The relays at which the planner saw each lane; None if any relay may have any."""
     others: frozenset[str] = frozenset()
