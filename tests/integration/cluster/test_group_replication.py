@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from clusters import Cluster  # in tests/support
 from group_files import read_group
-from relay_pages import get, is_ready
+from relay_pages import get, is_ready, problems
 
 from luxrelay import Client, Group, connect
 from luxrelay.bus import topic_namespace
@@ -122,6 +122,19 @@ def test_relays_that_were_all_restored_mark_the_jobs_that_they_repeat(relays):
     assert attempt() == ("after ", 1)
     restart(restore)
     assert attempt() == ("after ", 2)
+
+
+def test_each_relay_warns_of_a_worker_that_puts_off_jobs(relays, eventually):
+    relays.submit(1, ["refused"], replicas=2)
+    relay = connect(relays.at(1).gateway, relays.token)
+    with Client(relay) as client, client.subscribe(TOPIC, group=GROUP) as jobs:
+
+        def is_shown():
+            if (job := jobs.receive(0.1)) is not None:
+                job._release(0.5)
+            return all("group-paused" in problems(relays.at(each)) for each in (1, 2))
+
+        eventually(is_shown, WAIT_S)
 
 
 def test_attempts_and_waits_outlast_a_rolling_restart(relays):
