@@ -15,9 +15,11 @@ from luxrelay.bus.proofs.storage_receipt import REPLICAS_MAX
 from luxrelay.cli.options.arguments import SubParsers, add_command, local_path, whole_number
 from luxrelay.cli.options.client_options import add_encrypted
 from luxrelay.cli.options.gateway import add_gateway, chosen_relays, use_context
+from luxrelay.cli.options.owners import add_encrypting_owner, chosen_owners
 from luxrelay.cli.options.quotas import add_quota, chosen_payer
 from luxrelay.cli.process.output import print_json, printable, table
 from luxrelay.client.connection import Connection
+from luxrelay.client.core.owners.values import checked_owners
 from luxrelay.client.core.topics import checked_topic
 from luxrelay.client.logs.destination import (
     DESCRIPTION,
@@ -85,6 +87,7 @@ def register(commands: SubParsers) -> None:
     )
     add_quota(ship)
     add_encrypted(ship)
+    add_encrypting_owner(ship)
 
 
 def _prepare(arguments: argparse.Namespace) -> bool:
@@ -97,8 +100,9 @@ def _list(arguments: argparse.Namespace) -> int:
 
 
 def _ship(arguments: argparse.Namespace) -> int:
-    if not arguments.folders and (arguments.new_key or arguments.topic or arguments.replicas):
-        what = "--new-key, --topic and --replicas need a spool's folder"
+    changes = arguments.new_key, arguments.topic, arguments.replicas, arguments.owner
+    if not arguments.folders and any(changes):
+        what = "--new-key, --topic, --replicas and --owner need a spool's folder"
         raise InputError(what, hint="`luxrelay logs list` shows the folders")
     status = _visit(arguments, chosen_relays(arguments))
     if not (status or arguments.folders or fs.exists(root := spools_folder(_key_file(arguments)))):
@@ -222,7 +226,11 @@ def _destination(
         destination = LogDestination(topic=arguments.topic, relays=relays.urls)
     if arguments.replicas:
         destination = replace(destination, replicas=arguments.replicas, trusted_relays=())
-    return replace(destination, topic=checked_topic(arguments.topic or destination.topic))
+    topic = checked_topic(arguments.topic or destination.topic)
+    # Another topic keeps the handler's owner, so that no slip sends the records in clear text.
+    owner = chosen_owners(arguments, [topic]).get(topic, b"").hex() or destination.owner
+    owner = owner or checked_owners(relays.owners).get(topic, b"").hex()
+    return replace(destination, topic=topic, owner=owner)
 
 
 @contextmanager

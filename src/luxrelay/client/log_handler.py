@@ -17,6 +17,7 @@ from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.client.blocking.loop_thread import import_for_loop
 from luxrelay.client.client import Relays, _connection
 from luxrelay.client.connection import Connection, RelayContext, Tokens
+from luxrelay.client.core.owners.values import checked_owners
 from luxrelay.client.core.topics import checked_topic, namespace_of
 from luxrelay.client.io.credentials import TokenCallback
 from luxrelay.client.io.references import when_unreferenced
@@ -80,6 +81,8 @@ class LogHandler(logging.Handler):
             have them.
         host: Add the attribute ``host``: this text, or the machine's name for True.
         encrypted: The formatter encrypts, so the topic's policy may declare it encrypted.
+        owners: As for `AsyncClient`: with the topic's owner, records are encrypted for its readers
+            when they are sent. The spool has them in clear text.
 
     Raises:
         ClientArgumentError: the topic, a field or a limit is invalid.
@@ -104,6 +107,7 @@ class LogHandler(logging.Handler):
         fields: Sequence[str] = (),
         host: bool | str = False,
         encrypted: bool = False,
+        owners: Mapping[str, bytes | str] | None = None,
     ) -> None:
         namespace_of(checked_topic(topic))
         self._encoder = RecordEncoder(fields, host=host)
@@ -138,6 +142,7 @@ class LogHandler(logging.Handler):
             withhold_topics=connection.withhold_topics,
             bound_network=connection.bound_network,
             encrypted=encrypted,
+            owner=_owner_of(topic, connection, owners),
         )
         self._route = LogRoute(destination, connection, sender)
         self._queues: dict[LoggingProcess, LogQueue] = {}
@@ -257,6 +262,13 @@ def _connect(relays: Relays, token: str | TokenCallback | Tokens | None) -> Conn
             return _connection({url: token[url] for url in urls}, None)
     what = "a mapping of tokens has to name the same addresses as relays"
     raise ClientArgumentError(what, where="token", hint="leave relays out")
+
+
+def _owner_of(topic: str, connection: Connection, owners: object) -> str:
+    """Return the address that the argument or else the context names; empty for none."""
+    if (given := checked_owners(owners)) and topic not in given:
+        raise ClientArgumentError(f"it does not name the topic {topic!r}", where="owners")
+    return (checked_owners(connection.owners) | given).get(topic, b"").hex()
 
 
 def _is_of_finalizer(record: logging.LogRecord) -> bool:

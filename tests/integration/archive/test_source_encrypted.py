@@ -238,6 +238,14 @@ def test_a_stream_stays_before_a_record_whose_version_no_relay_shows(topic):
     assert stream.run() == [(2, "two")]
 
 
+@pytest.mark.parametrize("owner", [STRANGER, SENDER])
+def test_a_mistyped_owner_leaves_out_no_encrypted_record(topic, owner):
+    topic.send(b"one")
+
+    with pytest.raises(DecryptionError, match="no relay shows a policy of the owner"):
+        topic.read(READER, owners={TOPIC: address(owner).hex()})
+
+
 def test_a_later_version_without_keys_does_not_make_ciphertext_a_payload(topic, tmp_path):
     topic.send(b"one")
     with bare_relay(tmp_path / "liar") as liar:

@@ -92,7 +92,7 @@ class SpoolBatch:
     def rows(self) -> tuple[list[Row], list[Row]]:
         """Return the records that were signed, which a relay may have, and the unsigned ones."""
         signed, unsigned = (
-            [row for each in messages for row in rows_of(each.payload) or ()]
+            [row for each in messages for row in rows_of(each.clear_payload) or ()]
             for messages in decode_state(self.state, 1)[1:]
         )
         return signed, unsigned

@@ -51,6 +51,8 @@ class LogDestination:
     withhold_topics: bool = False
     bound_network: str | None = None
     encrypted: bool = False
+    owner: str = ""
+    """The address of the topic's owner, if the handler has named one."""
 
     @property
     def folder_name(self) -> str:
@@ -65,6 +67,8 @@ class LogDestination:
             identity.append("encrypted")
         if self.one_disk:
             identity.append("one disk")
+        if self.owner:  # or a handler that believes the relays would ship its records
+            identity.append(self.owner)
         return sha3_256(json.dumps(identity).encode()).hexdigest()[:24]
 
     @classmethod
@@ -85,7 +89,7 @@ class LogDestination:
             found = parse_json(read_bounded(path, _BYTES_MAX))
             version, name = found["version"], "the log spool"
             check_version(version, supported=_VERSION, name=name, where=path, error=NewerSpoolError)
-            found = {"encrypted": False, "one_disk": False} | found
+            found = {"encrypted": False, "one_disk": False, "owner": ""} | found
             return cls(**{name: found[name] for name in cls.__dataclass_fields__})
 
     def write(self, folder: Path) -> None:

@@ -235,7 +235,7 @@ class LogShipper:
                 raise PublishError(f"the relay refuses them: {message.receipt.reason}", hint=hint)
         messages, backlog.failed, backlog.parked = backlog.failed + backlog.parked, [], []
         for message in messages:
-            rows = rows_of(message.payload) or []
+            rows = rows_of(message.clear_payload) or []
             why = message.receipt.reason if message.receipt else ""
             is_erased = message.receipt is not None and message.receipt.code == Code.ERASED
             if message.outcome == "refused" and len(rows) > 1 and not is_erased:
@@ -258,7 +258,10 @@ class LogShipper:
     def _open_lane(self) -> PublishLane:
         if self._lane is None:
             route, sender, topic = self._route, self._sender, self._route.destination.topic
-            self._core = self._core or ConnectedCore(route.connection)
+            if self._core is None:
+                self._core = ConnectedCore(route.connection)
+                if route.destination.owner:
+                    self._core.name_owners({topic: bytes.fromhex(route.destination.owner)})
             if not route.destination.sender:
                 sender.key = self._spool_key()
             sender.config = PublisherConfig(wait_s=_STUCK_S, remember=self._turn is not None)

@@ -16,7 +16,7 @@ from luxrelay.bus.sidecar import CiphertextType
 from luxrelay.errors import ArchiveArgumentError
 from luxrelay.spark.gateway import NAME_BYTES_MAX, GatewayOptions, OptionTable, flag, text
 from luxrelay.spark.key_file import path
-from luxrelay.spark.source.options import OUTAGE_MAX_MS
+from luxrelay.spark.source.options import OUTAGE_MAX_MS, parse_owners
 
 WHERE: Final = "sink luxrelay"
 _OF_SPARK: Final = frozenset({"checkpointlocation", "queryname"})
@@ -62,6 +62,8 @@ class SinkOptions(GatewayOptions):
     delay_column: str | None = None
     pack: bool | None = None
     encrypted: bool = False
+    owners: tuple[tuple[str, bytes], ...] = ()
+    """Topics with the addresses of their owners, whose policies say for whom to encrypt."""
 
     @classmethod
     def parse(cls, options: Mapping[str, str]) -> SinkOptions:
@@ -83,8 +85,16 @@ class SinkOptions(GatewayOptions):
         parsed = cls(**values)
         if parsed.writer_id and not parsed.derive_keys:
             raise refusal("option writerId has no effect with deriveKeys=false", "leave one out")
+        _check_owners(parsed)
         _check_payment_and_sidecar(values.keys())
         return parsed
+
+
+def _check_owners(options: SinkOptions) -> None:
+    """Refuse a mistyped topic, which would leave the real one to the relays' word."""
+    names = {name for name, _ in options.owners}
+    if any("*" in name for name in names) or (names and options.topic not in {None, *names}):
+        raise refusal("option owners cannot be used", "name the topics that are written, in full")
 
 
 def _check_payment_and_sidecar(given: AbstractSet[str]) -> None:
@@ -134,6 +144,7 @@ _TABLE: Final[OptionTable] = (
     ("skipInvalidRows", "skip_invalid", flag),
     ("pack", "pack", flag),
     ("encrypted", "encrypted", flag),
+    ("owners", "owners", parse_owners),
     ("quotaFile", "quota_file", path),
     ("feeFile", "fee_file", path),
     ("payerKeyFile", "payer_key_file", path),

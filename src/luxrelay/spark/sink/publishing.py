@@ -16,7 +16,7 @@ from luxrelay.client import Client, Connection, PublisherConfig
 from luxrelay.client.arrow.records import RecordColumns, runs_of
 from luxrelay.client.core.lanes.run import Run
 from luxrelay.client.core.relay_choice import may_retry
-from luxrelay.errors import ClientRefusedError, ClientUnreachableError, PublishError
+from luxrelay.errors import ClientRefusedError, ClientUnreachableError, PolicyError, PublishError
 from luxrelay.spark.sink.options import WHERE
 from luxrelay.spark.sink.unpublishable import REMEDY, Unpublishable
 
@@ -59,6 +59,7 @@ class Sender:
     pack: bool | None = None
     encrypted: bool = False
     """The job has encrypted the payloads, for whichever topic."""
+    owners: tuple[tuple[str, bytes], ...] = ()
 
     def open(self) -> Client:
         """Return an open client."""
@@ -83,6 +84,7 @@ class Sender:
             trusted_relays=self.trusted_relays,
             pack=self.pack,
             encrypted=["**"] if self.encrypted else [],
+            owners=dict(self.owners),
         )
 
 
@@ -153,6 +155,9 @@ def _past_refusals(
             return call()
         except PublishError as error:
             if error.verdict_code not in _FINAL or not error.payloads:
+                raise
+            # The client itself has refused, as for a missing owner: the job is wrong, not the row.
+            if isinstance(error.__cause__, PolicyError):
                 raise
             if not invalid.skip:
                 error.hint = f"{error.hint}; {REMEDY}".lstrip("; ")

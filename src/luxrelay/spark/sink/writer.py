@@ -81,6 +81,7 @@ class _Writer:
             open_s=(outage_ms or 0) / 1000,
             pack=options.pack,
             encrypted=options.encrypted,
+            owners=options.owners,
         )
 
     def _key(self, task: TaskContext, writer_id: str | None) -> SigningKey:

@@ -19,9 +19,10 @@ from luxrelay.base.parsing.wire import from_hex
 from luxrelay.bus.constants import ADDRESS_BYTES
 from luxrelay.bus.records.order import record_order
 from luxrelay.client import Client, TopicMessage
-from luxrelay.errors import ArchiveArgumentError, ArchiveError
+from luxrelay.errors import ArchiveArgumentError, ArchiveError, DecryptionError
 from luxrelay.spark.gateway import GatewayOptions, OptionTable
 from luxrelay.spark.jvm_errors import carried
+from luxrelay.spark.key_file import read_key
 from luxrelay.spark.rows.fields import FIELD_COLUMNS
 from luxrelay.spark.rows.records import ORDER
 from luxrelay.spark.rows.schema import MAX_TIMESTAMP_MS
@@ -30,18 +31,32 @@ from luxrelay.spark.source.tasks.columns import among, for_spark
 from luxrelay.spark.source.tasks.messages import MESSAGE_ROWS
 
 _WHERE: Final = "source luxrelay"
-_OF_SOURCE: Final = ("subscribe", "owners", "failOnDataLoss")
+_OF_SOURCE: Final = ("subscribe", "owners", "keyFile", "failOnDataLoss")
 """The options that mean what they do in other reads."""
 _MISTAKES: Final = {"relays": "tables are read at gateways, not at sync ports: give gateway"}
 _BATCH_ROWS: Final = 1_000
 """This many of the largest payloads still fit a column of Arrow."""
+
+
+def _if_it_opens(value_of: Callable[[TopicMessage], object]) -> Callable[[TopicMessage], object]:
+    """Return a column that is null for a record of an encrypted topic that does not open."""
+
+    def value_or_none(record: TopicMessage) -> object:
+        try:
+            return value_of(record)
+        except DecryptionError:
+            return None
+
+    return value_or_none
+
+
 _VALUES: Final[Mapping[str, Callable[[TopicMessage], object]]] = {
     "topic": attrgetter("topic"),
     "sender": attrgetter("sender"),
     "timestamp": lambda record: 1_000 * min(record.header.timestamp, MAX_TIMESTAMP_MS),
-    "payload": attrgetter("payload"),
+    "payload": _if_it_opens(attrgetter("payload")),
     "content_id": attrgetter("header.content_id"),
-    "attributes": lambda record: list(record.attributes.items()) or None,
+    "attributes": _if_it_opens(lambda record: list(record.attributes.items()) or None),
     "id": attrgetter("id"),
     "key": attrgetter("key"),
     ORDER.name: lambda record: record_order(record._source.header, record.index),  # noqa: SLF001
@@ -106,12 +121,16 @@ class LatestReader(DataSourceReader):
 
     def _newest(self, topic: str) -> list[TopicMessage]:
         options, selection = self._options, self._selection
+        key = read_key(selection.key_file) if selection.key_file else None
         with (
-            Client(options.connection(), owners=dict(selection.owners)) as client,
+            Client(options.connection(), key=key, owners=dict(selection.owners)) as client,
             client.table(topic, senders=options.senders) as table,
         ):
             reason = table.incomplete
             newest = [*table.values()]
+        if unopened := sum(_VALUES["payload"](record) is None for record in newest):
+            words = "%s: %d records of %s do not open, and have a null payload"
+            logging.getLogger("luxrelay.archive").warning(words, _WHERE, unopened, topic)
         if reason:
             what = f"the table may be stale or lack record keys: {reason}"
             if selection.fail_on_data_loss:

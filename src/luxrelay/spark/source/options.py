@@ -9,6 +9,7 @@ Does no I/O.
 import json
 import re
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
 from itertools import combinations
 from pathlib import Path
@@ -578,17 +579,23 @@ def _key_file(option: str, value: str) -> dict[str, object]:
         raise _wrong_file(option, str(expected)) from None
 
 
-def _owners(option: str, value: str) -> dict[str, object]:
+def parse_owners(value: str) -> tuple[tuple[str, bytes], ...]:
+    """Parse the option ``owners``; raises `ValueError` with what it expects."""
     expected = (
         f'a JSON object with an address for each of up to {TOPICS_MAX} topics: {{"/a": "0x…"}}'
     )
-    given = _json(option, value, expected)
-    if not isinstance(given, dict) or not 0 < len(given) <= TOPICS_MAX:
-        raise _wrong(option, value, expected)
+    with suppress(ValueError, TypeError, AttributeError):
+        given = parse_json(value)
+        if isinstance(given, dict) and 0 < len(given) <= TOPICS_MAX:
+            return tuple((x, from_hex(y, c.ADDRESS_BYTES)) for x, y in given.items())
+    raise ValueError(expected)
+
+
+def _owners(option: str, value: str) -> dict[str, object]:
     try:
-        return {"owners": tuple((x, from_hex(y, c.ADDRESS_BYTES)) for x, y in given.items())}
-    except ValueError, TypeError, AttributeError:
-        raise _wrong(option, value, expected) from None
+        return {"owners": parse_owners(value)}
+    except ValueError as expected:
+        raise _wrong(option, value, str(expected)) from None
 
 
 def _json(option: str, value: str, expected: str) -> object:

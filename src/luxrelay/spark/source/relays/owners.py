@@ -20,10 +20,12 @@ import pyarrow as pa
 from luxrelay.base.proto import relay_sync_pb2 as pb
 from luxrelay.bus import sender_address, topic_namespace
 from luxrelay.bus.encryption.keyring import has_keyring
+from luxrelay.bus.encryption.records import ENCRYPTED_MARKER
 from luxrelay.bus.policies.owner_policy import OwnerPolicy
 from luxrelay.bus.policies.policy_chain import Version
 from luxrelay.bus.policies.policy_pages import PAGE_BYTES_MAX, PAGES_MAX, node_cursor
-from luxrelay.errors import PolicyError, SyncRemoteError, SyncUnreachableError
+from luxrelay.bus.policy import default_policy_hash
+from luxrelay.errors import DecryptionError, PolicyError, SyncRemoteError, SyncUnreachableError
 from luxrelay.spark.rows.records import REFUSED
 from luxrelay.spark.rows.rules import lane_of
 from luxrelay.spark.source.client import SourceClient
@@ -258,6 +260,24 @@ def _read(client: SourceClient, topic: bytes, cursor: bytes) -> _Answer | None:
     raise SyncRemoteError("the policy's documents have no end", where=client.address)
 
 
+def without_version(policy: OwnerPolicy) -> DecryptionError:
+    """Return the error for an encrypted record of a topic whose policy no relay shows."""
+    return DecryptionError(
+        f"a record is encrypted, and no relay shows a policy of the owner {policy.named.hex()}",
+        where=f"topic {policy.topic.hex()}",
+        hint="check the address in owners, or list more relays",
+        code="decryption.unknown_key",
+    )
+
+
+def _require_clear_text(policy: OwnerPolicy, row: pa.RecordBatch) -> None:
+    """Raise for ciphertext, which a hidden policy or a mistyped owner would leave out for good."""
+    blob = row["blob"][0].as_py() or row["excerpt"][0].as_py() or b""
+    is_default = row["policy_hash"][0].as_py() == default_policy_hash(policy.topic)
+    if ENCRYPTED_MARKER in blob and not is_default:
+        raise without_version(policy)
+
+
 class RowScreen:
     """A task's part: leaves out or marks the verified rows that do not count.
 
@@ -311,6 +331,8 @@ class RowScreen:
                     if absent:
                         self._doubt = f"; {', '.join(sorted(absent))} did not answer for the policy"
                     return self._counts(rows)
+                if isinstance(rule, OwnerPolicy) and rule.newest is None:
+                    _require_clear_text(rule, rows.slice(len(kept) - 1, 1))
                 self._refused[content_id] = lane[1]
         return kept
 

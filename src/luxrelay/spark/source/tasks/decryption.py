@@ -23,7 +23,7 @@ from luxrelay.spark.rows.decryption import Origin, decrypt_message
 from luxrelay.spark.rows.rules import lane_of
 from luxrelay.spark.source.offsets import lane_text
 from luxrelay.spark.source.options import SourceOptions
-from luxrelay.spark.source.relays.owners import Policies, unverified_versions
+from luxrelay.spark.source.relays.owners import Policies, unverified_versions, without_version
 
 _GRACE_MS: Final = RegistryConfig().grace_ms
 _HINTS: Final = {
@@ -105,7 +105,9 @@ class TaskDecryption:
         if topic in self._keyrings:
             return decrypt_message(self._decryptor(topic, origin), origin, payloads, cells)
         if any(map(is_encrypted, payloads)) and not self._is_plain(topic, origin):
-            raise self._error("not_listed" if topic in self._policies else "no_owner", origin)
+            if topic in self._policies:
+                raise without_version(self._policies[topic])
+            raise self._error("no_owner", origin)
         return None
 
     def _topic_of(self, origin: Origin) -> bytes:
