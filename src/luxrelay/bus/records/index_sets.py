@@ -5,12 +5,20 @@ from itertools import compress, count
 from typing import Final
 
 _FLAGS: Final = bytes.maketrans(b"01", b"\0\1")
+_ONE: Final = ord("1")
+_MANY: Final = 64
+"""From so many indexes on, setting digits costs less than making a long number for each."""
 
 
 def bits_of(indexes: Iterable[int]) -> int:
     """Return the set of some indexes."""
     if isinstance(indexes, range) and indexes.step == 1:
         return ((1 << len(indexes)) - 1) << indexes.start
+    if isinstance(indexes, list | dict) and len(indexes) >= _MANY:
+        digits = bytearray(b"0" * (max(indexes) + 1))
+        for index in indexes:
+            digits[index] = _ONE
+        return int(digits[::-1], 2)
     bits = 0
     for index in indexes:
         bits |= 1 << index

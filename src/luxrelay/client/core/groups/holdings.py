@@ -301,6 +301,7 @@ class Holdings:
         if repeats := self.repeats(lease):
             jobs = [each for each in jobs if each not in repeats]
             self._unsuccessful.extend(repeats)  # what follows them would wait in vain
+        self._wake.chained_lease = len(jobs) if 2 * len(lease.earlier) > len(jobs) else 0
         self.queue.ready.extend(jobs)
 
     def supply(self, lease: Lease, source: MessageSource) -> None:

@@ -15,7 +15,10 @@ class Wakeup:
         self.linger_until = math.inf
         """When the acknowledgements are sent that have come by then."""
         self.acks_that_wake = 1
-        """The first starts the wait for others, and half a window ends it."""
+        """The first starts the wait for others, and a `batch` ends it."""
+        self.chained_lease = 0
+        """The size of the last lease, if most of its jobs wait behind others. Acknowledging a part
+        would free only a few keys, which would then go on apart in small leases."""
         self.has_run_dry = False
         """An acknowledgement has left no job to begin, so it does not wait for others."""
 
@@ -33,4 +36,8 @@ class Wakeup:
     def linger(self, until: float, window: int) -> None:
         """Let acknowledgements wait until a time; with infinity, the next one wakes the loop."""
         self.linger_until = until
-        self.acks_that_wake = 1 if until == math.inf else (window + 1) // 2
+        self.acks_that_wake = 1 if until == math.inf else self.batch(window)
+
+    def batch(self, window: int) -> int:
+        """Return how many acknowledgements are sent without waiting for more."""
+        return max((window + 1) // 2, self.chained_lease)

@@ -7,6 +7,8 @@ from dataclasses import dataclass, field
 from itertools import batched
 from typing import Final, NamedTuple
 
+import numpy as np
+
 from luxrelay.bus import ContentId, MsgHeader, NamespaceId
 from luxrelay.bus.constants import HASH_BYTES, NAMESPACE_BYTES
 from luxrelay.bus.model.groups import Blocked, Ordered, id_of_job
@@ -353,7 +355,8 @@ class RecordIds(NamedTuple):
 
 def split_keys(keys: bytes) -> list[bytes]:
     """Return the keys of ids that are stored one after the other."""
-    return [keys[at : at + ID_KEY_BYTES] for at in range(0, len(keys), ID_KEY_BYTES)]
+    found: list[bytes] = np.frombuffer(keys, f"V{ID_KEY_BYTES}", len(keys) // ID_KEY_BYTES).tolist()
+    return found
 
 
 class PackIds(NamedTuple):

@@ -1,8 +1,10 @@
 """Leases with several records of a key, in the state machine of a group."""
 
+from dataclasses import replace
+
 import pytest
 
-from luxrelay.bus.model.groups import LEASE_S, id_of_job
+from luxrelay.bus.model.groups import LEASE_S, LEASE_WINDOW_MAX, WINDOW_MAX, id_of_job
 from luxrelay.bus.records.index_sets import bits_of
 from luxrelay.bus.records.order import message_order
 from luxrelay.node.core.groups.jobs import open_jobs
@@ -158,6 +160,72 @@ def test_the_keys_that_a_lease_frees_stay_together(world):
             ((found, indexes, _),) = leases(each)
             assert (found, len(indexes)) == (seq, 4)
             world.report(each, ack_records=records(world, indexes, seq))
+
+
+def fast_members(world, count, chained=LEASE_WINDOW_MAX):
+    world.limits = replace(world.limits, unacknowledged_max=2 * LEASE_WINDOW_MAX)
+    world.restart({})
+    return [chaining(world, LEASE_WINDOW_MAX, chained) for _ in range(count)]
+
+
+def sizes(member):
+    return [(seq, len(indexes)) for seq, indexes, _ in leases(member)]
+
+
+def keys_from(first, count):
+    return [str(each) for each in range(first, first + count)]
+
+
+@pytest.mark.parametrize(
+    ("chained", "expected"),
+    [(LEASE_WINDOW_MAX, [[], [], [(1, 900)]]), (LEASE_WINDOW_MAX - 1, [[(1, 300)]] * 3)],
+)
+def test_only_a_fast_member_gets_all_keys_of_a_pack(world, chained, expected):
+    members = fast_members(world, 3, chained)
+    world.put_keys(1, keys_from(0, 90) * 10)
+    world.run()
+    assert sorted(map(sizes, members)) == expected
+
+
+def test_a_pack_waits_until_a_fast_member_has_room_for_all_of_it(world):
+    one, other = fast_members(world, 2)
+    for seq in (1, 2, 3):
+        world.put_keys(seq, keys_from(1200 * seq, 1200))
+    world.run()
+    world.run()  # one turn opens only two of them
+    assert (sizes(one), sizes(other)) == ([(1, 1200)], [(2, 1200)])
+    world.report(other, ack_records=records(world, range(400), 2))
+    assert (sizes(one), sizes(other)) == ([], [(3, 1200)])
+
+
+def test_a_record_that_has_waited_for_its_key_follows_its_pack(world):
+    one, other = fast_members(world, 2)
+    world.put_keys(1, keys_from(0, 100))
+    world.put_keys(2, keys_from(99, 100))
+    world.run()
+    assert (sizes(one), sizes(other)) == ([(1, 100)], [(2, 99)])
+    world.report(one, ack_records=records(world, range(100)))
+    assert (leases(one), leases(other)) == ([], [(2, [0], "")])
+
+
+def test_jobs_that_hang_keep_no_pack_from_a_fast_member(world):
+    members = fast_members(world, 2)
+    for seq in (1, 2):
+        world.put_keys(seq, keys_from(1000 * seq, WINDOW_MAX))
+    world.put_keys(3, keys_from(3000, 2000))
+    world.run()
+    assert sum(each.places for each in members) == 2 * WINDOW_MAX + 2000
+
+
+def test_what_a_member_gives_back_on_becoming_slow_goes_to_another(world):
+    members = fast_members(world, 3)
+    world.put_keys(1, keys_from(0, 90))
+    world.run()
+    assert sizes(members[0]) == [(1, 90)]
+    world.report(members[0], release_records=records(world, range(1, 90)), window=1, chained=0)
+    assert sizes(members[1]) == [(1, 89)]
+    world.report(members[1], release_records=records(world, range(2, 90)), window=1, chained=0)
+    assert sizes(members[2]) == [(1, 88)]
 
 
 @pytest.mark.parametrize("reconnects", [False, True])

@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 
 from luxrelay.bus import MsgHeader, NamespaceId
 from luxrelay.bus.constants import MAX_U64
+from luxrelay.bus.records.pack import pack_head
 from luxrelay.bus.seq_ranges import SeqRanges, inside, minus, of_seqs, union, within
 from luxrelay.errors import StoreError
 from luxrelay.node.core.groups.jobs.oldest import job_status
@@ -283,8 +284,16 @@ def _summary(messages: Sequence[StoredMessage], now_ms: int) -> _Block:
     due = (_Due(x, y.seq, name) for x, y in zip(times, messages, strict=True) if x <= now_ms)
     until_ms = min([*later, *(x.expires_at for x in messages if x.expires_at > now_ms)], default=0)
     span = messages[0].seq, messages[-1].seq
-    packs = {x.seq: records.bit_count() for x in messages if (records := records_in(x))}
+    packs = {x.seq: count for x in messages if (count := _count_records(x))}
     return _Block(*span, len(later), times[0] > now_ms, min(due, default=None), until_ms, packs)
+
+
+def _count_records(message: StoredMessage) -> int:
+    """Return 0 for a plain message. Every relay counts a backlog, so no whole pack is expanded."""
+    if message.excerpt:
+        return records_in(message).bit_count()
+    head = pack_head(message.blob or b"", message.header.blob_len)
+    return 0 if head is None else head.records
 
 
 def _begins_late(blocks: Sequence[_Block], waiting: Sequence[int]) -> bool:

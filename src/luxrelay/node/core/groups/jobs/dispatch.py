@@ -13,6 +13,9 @@ its bare lease. Until then `hold_back` keeps the other jobs of its lane or key f
 acknowledged. Whatever else happens to a record first gives it a job of its own. `chains` adds
 later records of the same keys to a run when it is given out.
 
+*Fast members.* Each member that gets a record expands its whole pack, which costs as much as a fast
+job. So a fast member gets all the records of a pack that are ready, and the later ones too.
+
 *Expiry.* A member keeps a job that expires, and may still finish it. No expired job is given out:
 one that times out goes from member to member at once, so a periodic check would never find it free.
 
@@ -46,7 +49,7 @@ from typing import Any, Final
 from luxrelay.bus import ContentId
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.model.events import Missed
-from luxrelay.bus.model.groups import LEASE_WINDOW_MAX, REPORTED_MAX, Blocked
+from luxrelay.bus.model.groups import LEASE_WINDOW_MAX, REPORTED_MAX, WINDOW_MAX, Blocked
 from luxrelay.bus.records.index_sets import indexes_of
 from luxrelay.bus.records.pack import INDEX_BYTES
 from luxrelay.node.core.groups.jobs.chains import Chains
@@ -654,10 +657,41 @@ class Dispatcher:
         free = [member for member in self.members if member.room and member not in spared]
         if not (free and self.ready):
             return
+        if self.gives_whole_packs:
+            self._give_packs(free, until, held_max - self._held(), now)
+            if self.ready and self.ready.first().record is not None:
+                free = [member for member in free if not member.is_fast]
         # The keys that one lease has freed stay together, or the leases would get ever smaller.
         busy = [member for member in free if member.has_chains]
         for members in ([member for member in free if member not in busy], busy):
             self._share(members, until, held_max - self._held(), now)
+
+    @property
+    def gives_whole_packs(self) -> bool:
+        """Whether there are several members, of which one is fast."""
+        return len(self.members) > 1 and any(member.is_fast for member in self.members)
+
+    def _give_packs(
+        self, free: list[MemberRecord], until: LaneKey | None, left: int, now: float
+    ) -> None:
+        """Give up to ``left`` ready records to the fast members, each pack's to one of them."""
+        fast = [member for member in free if member.is_fast and member.takes_records]
+        while fast and left > 0 and self.ready.count(until):
+            first = self.ready.first()
+            if (pack := first.pack) is None or first.record is None:
+                return
+            member = pack.taker if pack.taker in fast else min(fast, key=lambda x: x.places)
+            assert member is not None
+            most = min(left, member.room)
+            count = self.ready.count_of_first_pack()
+            is_part = most < count + pack.held.bit_count() and member is not pack.taker
+            # It runs fewer at once, so it soon finishes or releases some, and then has room.
+            if is_part and member.places > WINDOW_MAX:
+                return
+            count = min(count, most)
+            left -= self._give(member, self.ready, count, now, min(member.chained, most - count))
+            if not member.room:
+                fast.remove(member)
 
     def _share(
         self, members: list[MemberRecord], until: LaneKey | None, left: int, now: float
@@ -721,6 +755,8 @@ class Dispatcher:
             for each in jobs:
                 output.add(each)
                 self._hold(member, each, now)
+            if job.pack is not None:
+                job.pack.taker = member
             self._counts.redelivered += job.attempts > 0
             count -= taken
             chained -= places - taken

@@ -1,35 +1,53 @@
 """Reads the id and the record key of each record of a pack, with one expansion; no I/O."""
 
-from collections.abc import Mapping, Sequence
-from typing import Final
+from collections.abc import Sequence
+from typing import Final, NamedTuple
 
 from luxrelay.bus import ContentId
 from luxrelay.bus.records.envelope import read_envelope
 from luxrelay.bus.records.field_columns import decode_columns
 from luxrelay.bus.records.fields import decode_fields, id_and_key
-from luxrelay.bus.records.pack import record_index
-from luxrelay.bus.records.stored_records import may_be_pack, rows_by_index
+from luxrelay.bus.records.pack import pack_head, record_index
+from luxrelay.bus.records.stored_records import rows_by_index
 from luxrelay.node.store import StoredMessage
-
-type Labels = Mapping[int, Sequence[str]]
-"""The id and the record key of each record, by its index; either may be empty."""
-
 
 _NONE: Final = "", ""
 
 
+class Labels(NamedTuple):
+    """The index, id and record key of each record of a pack; an id or a key may be empty.
+
+    They are columns, since an object for each record would keep the garbage collector busy.
+    """
+
+    indexes: Sequence[int] = ()
+    ids: Sequence[str] = ()
+    keys: Sequence[str] = ()
+
+
 def labels_of(message: StoredMessage, *, only_with_ids: bool = False) -> Labels:
     """Return the labels of a pack or an excerpt; a plain message has none."""
-    if not may_be_pack(message):
-        return {}
-    rows = rows_by_index(message.header, message.blob, message.excerpt)
-    if rows and (columns := decode_columns([cell for _, cell in rows.values()])):
+    indexes, cells = _cells_of(message)
+    if not indexes:
+        return Labels()
+    if columns := decode_columns(cells):
         kinds_and_ids, keys, _ = columns
-        ids = [each[1:] for each in kinds_and_ids]
-        return dict(zip(rows, zip(ids, keys, strict=True), strict=True))
+        return Labels(indexes, [each[1:] for each in kinds_and_ids], keys)
     if only_with_ids:  # an id follows a cell's first byte, and attributes are slow to decode
-        rows = {x: row if row[1][1:2].strip(b"\0") else (b"", b"") for x, row in rows.items()}
-    return {index: id_and_key(cell) or _decoded(cell) for index, (_, cell) in rows.items()}
+        cells = [cell if cell[1:2].strip(b"\0") else b"" for cell in cells]
+    ids, keys = zip(*(id_and_key(cell) or _decoded(cell) for cell in cells), strict=True)
+    return Labels(indexes, ids, keys)
+
+
+def _cells_of(message: StoredMessage) -> tuple[Sequence[int], Sequence[bytes]]:
+    """Return the index and the cell of each record."""
+    if message.excerpt:
+        rows = rows_by_index(message.header, None, message.excerpt)
+        return list(rows), [cell for _, cell in rows.values()]
+    blob = (message.blob or b"")[: message.header.blob_len]
+    if (head := pack_head(blob)) is None or (columns := head.columns(blob)) is None:
+        return (), ()
+    return range(head.records), columns[1] or [b""] * head.records
 
 
 def _decoded(cell: bytes) -> Sequence[str]:
@@ -45,5 +63,7 @@ def record_key_of(message: StoredMessage, job_id: ContentId) -> str | None:
     if job_id == header.content_id:
         found = read_envelope((message.blob or b"")[: header.blob_len])
         return None if found is None else found[0].key
-    index = record_index(header.content_id, job_id)
-    return None if index is None else labels_of(message).get(index, _NONE)[1] or None
+    if (index := record_index(header.content_id, job_id)) is None:
+        return None
+    indexes, _, keys = labels_of(message)
+    return (keys[indexes.index(index)] or None) if index in indexes else None

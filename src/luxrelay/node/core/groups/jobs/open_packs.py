@@ -269,6 +269,7 @@ class OpenPacks:
             return True
         self._follow_members(now)
         wanted = min(held_max, sum(member.room for member in dispatcher.members))
+        least = OPENED_MAX if dispatcher.gives_whole_packs else 0
         left = OPENED_MAX
         while dispatcher.opening or self.waiting:
             if dispatcher.opening:
@@ -285,7 +286,7 @@ class OpenPacks:
                 break
             if left <= 0:  # copies take no room, so the members' windows are no bound
                 return False
-            records = lowest(pack.free, count)
+            records = lowest(pack.free, max(count, least))
             left -= records.bit_count()
             self._make(pack, records, now)
         return True
@@ -472,7 +473,7 @@ class OpenPacks:
         self._shorten_runs(pack, records, now)
         self._lines.end(pack.job, records)
         if pack.jobs or pack.attempts or pack.states:
-            for index in indexes_of(records):
+            for index in indexes_of(records & bits_of([*pack.jobs, *pack.attempts, *pack.states])):
                 self._forget(pack, index, now)
         if not pack.free:
             self.waiting.discard(pack.job)

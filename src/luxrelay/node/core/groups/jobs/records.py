@@ -5,13 +5,14 @@ from bisect import bisect_left, insort
 from collections import OrderedDict
 from collections.abc import Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import takewhile
 from typing import Final, NamedTuple
 
 from luxrelay.bus import ContentId, NamespaceId
 from luxrelay.bus.answers import Gap
 from luxrelay.bus.constants import HASH_BYTES, MAX_U64
 from luxrelay.bus.model.events import Missed
-from luxrelay.bus.model.groups import Blocked, id_of_job
+from luxrelay.bus.model.groups import LEASE_WINDOW_MAX, Blocked, id_of_job
 from luxrelay.bus.records.index_sets import bits_of, first_index, indexes_of, lowest
 from luxrelay.bus.records.pack import INDEX_BYTES
 from luxrelay.bus.records.recent_packs import RecentPacks
@@ -200,6 +201,8 @@ class PackOfJobs:
     """Those that the message has; 0 while its payload is missing."""
     is_open: bool = False
     """Its records are delivered, and the dispatcher does not have the pack itself."""
+    taker: MemberRecord | None = None
+    """The member that was last given some of its records, and has therefore expanded it."""
     jobs: dict[int, GroupJob] = field(default_factory=dict)
     runs: dict[GroupJob, None] = field(default_factory=dict)
     attempts: dict[int, int] = field(default_factory=dict)
@@ -335,6 +338,12 @@ class JobQueue:
     def first(self) -> GroupJob:
         """Return the oldest."""
         return self._jobs[self._orders[0][3]]
+
+    def count_of_first_pack(self) -> int:
+        """Return how many of the oldest are records of the same pack."""
+        pack = self.first().pack
+        jobs = (self._jobs[order[3]] for order in self._orders)
+        return sum(job.places for job in takewhile(lambda job: job.pack is pack, jobs))
 
     def count_up_to(self, job: GroupJob) -> int:
         """Return how many come before a message, or are records of it."""
@@ -507,6 +516,11 @@ class MemberRecord:
         """How many more jobs it may get; none while it does not read what it was sent."""
         used = max(self.places, self.output.places)
         return 0 if self.isolated or self.output.is_full else max(0, self.window - used)
+
+    @property
+    def is_fast(self) -> bool:
+        """Whether it asks for as much as it may, which means that a job takes it microseconds."""
+        return min(self.window, self.chained) >= LEASE_WINDOW_MAX
 
     @property
     def has_chains(self) -> bool:

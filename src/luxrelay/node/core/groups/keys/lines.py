@@ -12,15 +12,17 @@ Bit ``i`` of a number stands for the record with index ``i``; a plain message ha
 """
 
 from bisect import insort
-from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Final
 
-from luxrelay.bus.records.index_sets import indexes_of, lowest
+from luxrelay.bus.records.index_sets import bits_of, indexes_of, lowest
+from luxrelay.bus.records.pack import RECORDS_MAX
 from luxrelay.node.core.groups.jobs.records import GroupJob
 
 PLACE: Final = attrgetter("place")
+_BITS: Final = [1 << index for index in range(RECORDS_MAX)]
+"""The chains of one record, which all messages share."""
 
 
 @dataclass(slots=True, eq=False)
@@ -33,6 +35,8 @@ class KeyedMessage:
     keys: dict[int, bytes]
     """The key of each record, by index; it may be empty if they all have the same."""
     chains: dict[bytes, int]
+    repeated: set[bytes]
+    """The keys that may have several records here. The others are handled by set operations."""
     held: int = 0
     begun: int = 0
     due: set[bytes] = field(default_factory=set)
@@ -48,10 +52,17 @@ class KeyedMessage:
             return set(self.chains)
         return set(map(self.keys.__getitem__, indexes_of(records)))
 
-    def firsts_of(self, keys: Iterable[bytes]) -> int:
+    def firsts_of(self, keys: set[bytes]) -> int:
         """Return the first held record of each of some keys."""
         chains, held = self.chains, self.held
-        return sum([(own := chains[key] & held) & -own for key in keys])
+        if 2 * len(keys) > len(chains):
+            records = held & ~sum(map(chains.__getitem__, chains.keys() - keys))
+        else:
+            records = held & sum(map(chains.__getitem__, keys))
+        for key in keys & self.repeated:
+            own = chains[key] & held
+            records ^= own & (own - 1)
+        return records
 
 
 class KeyLines(dict[GroupJob, KeyedMessage]):
@@ -74,18 +85,22 @@ class KeyLines(dict[GroupJob, KeyedMessage]):
 
     def add(self, job: GroupJob, place: bytes, keys: dict[int, bytes]) -> set[bytes]:
         """Hold some unfinished records of a message; return the keys that no other one has."""
-        chains = dict[bytes, int]()
-        for index, key in keys.items():
-            chains[key] = chains[key] | 1 << index if key in chains else 1 << index
-        return self._line_up(KeyedMessage(job, place, keys, chains))
+        records = bits_of(keys)
+        chains = dict(zip(keys.values(), map(_BITS.__getitem__, keys), strict=True))
+        earlier = indexes_of(records ^ sum(chains.values())) if len(chains) < len(keys) else ()
+        for index in earlier:
+            chains[keys[index]] |= _BITS[index]
+        repeated = set(map(keys.__getitem__, earlier))
+        return self._line_up(KeyedMessage(job, place, keys, chains, repeated), records)
 
     def add_lane(self, job: GroupJob, records: int) -> None:
         """Hold some records of the one message of its lane that may run."""
-        self._line_up(KeyedMessage(job, b"", {}, {job.message.namespace_id: records}))
+        lane = job.message.namespace_id
+        self._line_up(KeyedMessage(job, b"", {}, {lane: records}, {lane}), records)
 
-    def _line_up(self, message: KeyedMessage) -> set[bytes]:
+    def _line_up(self, message: KeyedMessage, records: int) -> set[bytes]:
         self[message.job], chains = message, message.chains
-        self._set(message, held=sum(chains.values()), begun=0)
+        self._set(message, held=records, begun=0)
         wanted = chains.keys() & self.owners.keys()
         new = chains.keys() - wanted
         self.owners |= dict.fromkeys(new, message)
@@ -111,7 +126,7 @@ class KeyLines(dict[GroupJob, KeyedMessage]):
             self.ended += records.bit_count()
             self._remove(message, records & (message.held | message.begun))
 
-    def begin(self, message: KeyedMessage, keys: Collection[bytes]) -> int:
+    def begin(self, message: KeyedMessage, keys: set[bytes]) -> int:
         """Let the next record of some due keys begin, and return these records."""
         records = message.firsts_of(keys)
         message.due = message.due.difference(keys)
@@ -126,9 +141,11 @@ class KeyLines(dict[GroupJob, KeyedMessage]):
         if (message := self.get(job)) is None or not message.held:
             return 0
         records, others = 0, message.begun & ~firsts
-        for key in message.keys_in(firsts & message.begun):
+        firsts &= message.begun
+        are_many = firsts.bit_count() > len(message.repeated)
+        for key in message.repeated if are_many else message.keys_in(firsts):
             chain = message.chains[key]
-            if not chain & others:
+            if chain & firsts and not chain & others:
                 stops = chain & message.held & barred
                 records |= chain & ((stops & -stops) - 1)
         records = lowest(records & message.held, most)
@@ -173,7 +190,14 @@ class KeyLines(dict[GroupJob, KeyedMessage]):
                 self._lines[key].remove(message)
                 if not self._lines[key]:
                     del self._lines[key]
-        self._pass_on(message, keys - unowned)
+        keys -= unowned
+        wanted = (keys & message.repeated) | (self._lines.keys() & keys)
+        keys -= wanted
+        for key in keys:
+            del self.owners[key]
+        message.due -= keys
+        self.left |= keys
+        self._pass_on(message, wanted)
 
     def _pass_on(self, message: KeyedMessage, keys: set[bytes]) -> None:
         """Give each of a message's keys that has not begun to the oldest message that holds it."""

@@ -46,10 +46,12 @@ def keys_of(
             continue
         return MessageKeys(park.place + _RETRY + message_order(header), {0: park.key}, has_run=True)
     scope = header.sender_address if per_sender else b""
-    labels = (labels_of(message) if labels is None else labels) or {0: ("", envelope.key or "")}
-    texts = {key for _, key in labels.values()}
-    hashes = dict(zip(texts, hashes_of(texts, scope), strict=True))
-    keys = {index: hashes[key] for index, (_, key) in labels.items() if key}
+    indexes, _, texts = labels_of(message) if labels is None else labels
+    if not indexes:
+        indexes, texts = [0], [envelope.key or ""]
+    distinct = set(texts)
+    hashes = dict(zip(distinct, hashes_of(distinct, scope), strict=True))
+    keys = {index: hashes[text] for index, text in zip(indexes, texts, strict=True) if text}
     return MessageKeys(_place(header, envelope.delay_ms), keys, envelope.retry) if keys else None
 
 

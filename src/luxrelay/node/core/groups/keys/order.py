@@ -241,9 +241,8 @@ class KeyOrder:
     def _begin(self, message: KeyedMessage, now: float) -> None:
         job, keys = message.job, message.due
         finished = self._acknowledged(message) if self.early else {}
-        late = self._begun.begin(
-            keys - finished.keys(), message.place, job.message, self._jobs.repeats_ms
-        )
+        running = keys - finished.keys() if finished else keys
+        late = self._begun.begin(running, message.place, job.message, self._jobs.repeats_ms)
         late_records = message.firsts_of(late)
         self.lines.begin(message, keys)
         if len(finished) < len(keys):

@@ -117,6 +117,8 @@ class WaitingDriver:
         self._saved_table: WaitingTable | None = self.table
         """The table that the last save had; None between a new one and the next save."""
         self._retry_at = 0.0
+        self._read_bytes = READ_BYTES
+        """The size of the next read, which has half of `READ_IDS_MAX` if it is like the last."""
         self.census = JobCensus(state, parts.store, lambda: self.table)
         self.ids = IdKeeper(parts, state, file, room)
         self._warned_ms = 0
@@ -281,14 +283,16 @@ class WaitingDriver:
         now_ms = self._parts.clock_ms()
         self._state.jobs.ids.forget_saved()
 
-        def read(bytes_max: int = READ_BYTES) -> dict[NamespaceId, GroupPage]:
-            store, is_queue = self._parts.store, self._is_queue
+        def read() -> dict[NamespaceId, GroupPage]:
+            store, is_queue, bytes_max = self._parts.store, self._is_queue, self._read_bytes
             pages = reading.pages(
                 store, self._topic, turn, now_ms, is_queue=is_queue, bytes_max=bytes_max
             )
             ids = sum(self._most_ids(each) for page in pages.values() for each in page.messages)
+            fitting_bytes = bytes_max * READ_IDS_MAX // (2 * ids) if ids else READ_BYTES
+            self._read_bytes = min(max(1, fitting_bytes), READ_BYTES)
             if ids > READ_IDS_MAX and bytes_max > 1:  # they take far more memory than their packs
-                return read(max(1, bytes_max * READ_IDS_MAX // (2 * ids)))
+                return read()
             return {name: self._marked(page) for name, page in pages.items()}
 
         return await self._work.wait_and_run(read)
@@ -321,10 +325,12 @@ class WaitingDriver:
             metadata = metadata_of(message, self.ids.hash_ids, group=record.name, cluster=cluster)
             if metadata is not None:
                 found[message.header.content_id] = metadata = self.ids.look_up(metadata)
-            labels = labels_of(message, only_with_ids=not by_key) if self._most_ids(message) else {}
-            if labels:
+            labels = Labels()
+            if self._most_ids(message):
+                labels = labels_of(message, only_with_ids=not by_key)
+            if stored := bits_of(labels.indexes):
                 own = metadata or JobMetadata(None)
-                found[message.header.content_id] = metadata = own._replace(stored=bits_of(labels))
+                found[message.header.content_id] = metadata = own._replace(stored=stored)
             if ids := record_ids_of(message, labels, self.ids.hash_ids):
                 own = metadata or JobMetadata(None)
                 found[message.header.content_id] = self.ids.look_up_records(own, ids)

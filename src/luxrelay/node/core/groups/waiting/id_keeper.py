@@ -9,7 +9,7 @@ are then *evicted*, since a group that stood still would lose jobs instead. No r
 a job that could be a copy of an evicted id is delivered as a later attempt, and the relay warns.
 """
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -22,7 +22,7 @@ from luxrelay.node.core.groups.storage.file import GroupFile
 from luxrelay.node.core.groups.values import TIME_MS_MAX, JobMetadata, PackIds
 from luxrelay.node.core.groups.waiting import id_table
 from luxrelay.node.core.groups.waiting.id_room import IdRoom
-from luxrelay.node.core.groups.waiting.ids import IdAndKey, id_keys
+from luxrelay.node.core.groups.waiting.ids import RecordKeys, id_keys
 from luxrelay.node.core.parts import RelayParts
 
 _CHECKS_MAX: Final = 12
@@ -65,28 +65,30 @@ class IdKeeper:
 
     # Look-ups, which block.
 
-    def hash_ids(self, records: Collection[IdAndKey], header: MsgHeader) -> list[bytes]:
+    def hash_ids(
+        self, ids: Sequence[str], record_keys: RecordKeys, header: MsgHeader
+    ) -> list[bytes]:
         """Return `JobId.key` for some records of a message."""
         per_sender = self._state.dispatcher.settings.ids_per_sender
-        records = self._after_removals(records)
-        keys = id_keys(records, header, per_sender=per_sender)
+        ids = self._after_removals(ids, record_keys)
+        keys = id_keys(ids, record_keys, header, per_sender=per_sender)
         # Files of 0.9.0 have hashes of the id alone, which still have to stop their repeats. The
         # second window is for those that peers finish during a rolling upgrade.
         if header.timestamp < self._file.ids.totals.without_keys_ms + 2 * self._window_ms:
-            alone = id_keys(((each[0], None) for each in records), header, per_sender=per_sender)
+            alone = id_keys(ids, [None] * len(ids), header, per_sender=per_sender)
             finished, _ = self._find(alone, header.timestamp)
             return [old if old in finished else new for old, new in zip(alone, keys, strict=True)]
         return keys
 
-    def _after_removals(self, records: Collection[IdAndKey]) -> Collection[IdAndKey]:
+    def _after_removals(self, ids: Sequence[str], record_keys: RecordKeys) -> Sequence[str]:
         """Rename the ids of a deleted topic or an erased key, so that they suppress no new job."""
         store, topic = self._parts.store, self._topic
         deleted_ms = store.config.cut_offs.of(topic).table_ms
         if not (deleted_ms or topic in store.erasures.keyed_topics):
-            return records
-        dated = ((*x, max(deleted_ms, store.erasures.key_until_ms(topic, x[1]))) for x in records)
+            return ids
+        times = (max(deleted_ms, store.erasures.key_until_ms(topic, x)) for x in record_keys)
         # No sender's id has a zero character.
-        return [(f"{name}\0{ms}" if ms else name, key) for name, key, ms in dated]
+        return [f"{name}\0{ms}" if ms else name for name, ms in zip(ids, times, strict=True)]
 
     def look_up(self, metadata: JobMetadata) -> JobMetadata:
         """Return the metadata of a message with what the table has of its id."""

@@ -17,7 +17,7 @@ gets that as soon as a copy appears; see `watch`.
 
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
-from itertools import count, repeat, starmap
+from itertools import count, repeat
 from typing import Final
 
 from luxrelay.bus import MsgHeader
@@ -40,9 +40,9 @@ from luxrelay.node.store import StoredMessage
 UNSAVED_MAX: Final = 262_144
 """Finished ids that wait for a disk that refuses them; beyond it the oldest count as evicted."""
 
-type IdAndKey = tuple[str, str | None]
-"""The id that a sender gave a record, and its record key."""
-type IdHasher = Callable[[Collection[IdAndKey], MsgHeader], list[bytes]]
+type RecordKeys = Sequence[str | None]
+"""The record key that goes with each of some ids; None or empty for a record without one."""
+type IdHasher = Callable[[Sequence[str], RecordKeys, MsgHeader], list[bytes]]
 """Returns `JobId.key` for some records of a message."""
 
 
@@ -65,19 +65,19 @@ def metadata_of(
     if is_elsewhere or (envelope.groups and group not in envelope.groups):
         return JobMetadata(None, is_foreign=True)
     if envelope.id is not None and not envelope.retry:
-        job_id = JobId(hash_ids([(envelope.id, envelope.key)], header)[0], time_ms)
+        job_id = JobId(hash_ids([envelope.id], [envelope.key], header)[0], time_ms)
     elif envelope.letters:  # a command that was killed before it released the key is run again
-        job_id = JobId(id_keys([(envelope.letters[0], None)], header)[0], time_ms)
+        job_id = JobId(id_keys(envelope.letters[:1], [None], header)[0], time_ms)
     not_before_ms = time_ms + envelope.delay_ms if envelope.delay_ms else 0
     return JobMetadata(job_id, not_before_ms) if job_id or not_before_ms else None
 
 
 def id_keys(
-    records: Iterable[IdAndKey], header: MsgHeader, *, per_sender: bool = False
+    ids: Sequence[str], record_keys: RecordKeys, header: MsgHeader, *, per_sender: bool = False
 ) -> list[bytes]:
     """Return `JobId.key` for some records of a message."""
     scope = header.sender_address if per_sender else b""
-    return hashes_of(starmap(repeat_name, records), scope)
+    return hashes_of(map(repeat_name, ids, record_keys, strict=True), scope)
 
 
 def since_ms(message: StoredMessage, now_ms: int) -> int:
@@ -93,7 +93,7 @@ class JobIds:
         self.window_ms = window_ms
         self._jobs: dict[bytes, dict[GroupJob, JobId]] = {}
         self._records: dict[bytes, dict[RecordId, None]] = {}
-        self._unique: dict[bytes, tuple[PackOfJobs, int]] = {}
+        self._unique: dict[bytes, PackOfJobs] = {}
         self._finished = IdSet()
         self.unsaved = OrderedDict[int, FinishedIds]()
         """The batches of finished ids that are not saved yet, by rising numbers."""
@@ -122,7 +122,9 @@ class JobIds:
 
         With ``watched`` none of them counts as unique.
         """
-        keys = {x: ids.keys[x] for x in indexes_of(pack.unfinished) if x in ids.keys}
+        keys = dict(ids.keys)
+        for index in indexes_of(pack.stored & ~pack.unfinished):
+            keys.pop(index, None)
         own = set(keys.values())
         finished = self.finished_among(own, ids)
         shared = own if watched else finished | ids.first_due_ms.keys()
@@ -134,7 +136,7 @@ class JobIds:
             record = RecordId(JobId(key, ids.sent_ms), key in finished, ids.first_due_ms.get(key))
             self._add_record(pack, index, record)
         pack.unique_ids, pack.sent_ms = keys, ids.sent_ms
-        self._unique.update(zip(keys.values(), zip(repeat(pack), keys), strict=True))
+        self._unique.update(zip(keys.values(), repeat(pack)))
 
     def _add_record(self, pack: PackOfJobs, index: int, record: RecordId) -> None:
         pack.ids[index] = record
@@ -142,7 +144,11 @@ class JobIds:
 
     def watch(self, keys: Collection[bytes]) -> list[tuple[PackOfJobs, int]]:
         """Give the records whose ids are no longer unique a `RecordId`, and return them."""
-        found = [self._unique.pop(key) for key in self._unique.keys() & keys]
+        if not self._unique:  # a relay that only follows would hash each key for nothing
+            return []
+        shared = self._unique.keys() & keys
+        packs = dict.fromkeys(map(self._unique.pop, sorted(shared)))
+        found = [(x, index) for x in packs for index, key in x.unique_ids.items() if key in shared]
         for pack, index in found:
             job_id = JobId(pack.unique_ids.pop(index), pack.sent_ms)
             self._add_record(pack, index, RecordId(job_id, is_finished=False, first_due_ms=None))

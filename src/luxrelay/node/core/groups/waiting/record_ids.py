@@ -1,5 +1,6 @@
 """Reads the ids of the records in a pack; no I/O."""
 
+from itertools import compress
 from typing import Final
 
 from luxrelay.bus.records.announcement import is_new_pack
@@ -29,6 +30,7 @@ def record_ids_of(message: StoredMessage, labels: Labels, hash_ids: IdHasher) ->
     if not most_ids(message):
         return None
     header = message.header
-    records = {index: (job_id, key) for index, (job_id, key) in labels.items() if job_id}
-    keys = dict(zip(records, hash_ids(records.values(), header), strict=True))
+    indexes, ids, record_keys = labels
+    hashes = hash_ids(list(compress(ids, ids)), list(compress(record_keys, ids)), header)
+    keys = dict(zip(compress(indexes, ids), hashes, strict=True))
     return PackIds(keys, min(header.timestamp, TIME_MS_MAX)) if keys else None

@@ -11,12 +11,13 @@ from pathlib import Path
 
 from luxrelay.node.store import RelayStore
 
-from .history import History, LateWorkersHistory, OutageHistory
+from .history import FastWorkersHistory, History, LateWorkersHistory, OutageHistory
 from .relays import EPOCH_MS
 from .retry_history import RetryHistory
 
 RETRY_SEEDS = range(1000, 10**9, 10)
 LATE_WORKERS_SEEDS = range(1001, 10**9, 9)
+FAST_WORKERS_SEEDS = range(1002, 10**9, 5)
 
 
 def _kind_of(seed):
@@ -24,6 +25,8 @@ def _kind_of(seed):
         return RetryHistory
     if seed in LATE_WORKERS_SEEDS:
         return LateWorkersHistory
+    if seed in FAST_WORKERS_SEEDS:
+        return FastWorkersHistory
     return OutageHistory if seed % 7 == 6 else History
 
 

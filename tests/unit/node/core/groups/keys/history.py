@@ -35,6 +35,7 @@ from luxrelay.bus.records.index_sets import bits_of
 from luxrelay.bus.records.order import record_order
 from luxrelay.bus.records.pack import pack
 from luxrelay.node.core.access.auth import Caller, Scope
+from luxrelay.node.core.groups.jobs import dispatch, records
 from luxrelay.node.core.groups.jobs.records import BareLease
 from luxrelay.node.core.groups.lanes import lane_reader
 from luxrelay.node.core.groups.waiting import driver
@@ -346,6 +347,16 @@ class OutageHistory(History):
         super().__init__(seed, stores, folder)
         self.keys = [f"k{n}" for n in range(12)]
         self.failures = [0, 1]
+
+
+class FastWorkersHistory(History):
+    """Most workers count as fast, so the records of a pack go to one of them."""
+
+    sizes = 1, 2, 5, 7, 7
+
+    def run(self):
+        with patch.object(records, "LEASE_WINDOW_MAX", 2), patch.object(dispatch, "WINDOW_MAX", 2):
+            super().run()
 
 
 class LateWorkersHistory(History):

@@ -5,7 +5,7 @@ from tests.unit.node.core.groups.keys.histories import (
     RETRY_SEEDS,
     first_failure,
 )
-from tests.unit.node.core.groups.keys.history import LateWorkersHistory
+from tests.unit.node.core.groups.keys.history import FastWorkersHistory, LateWorkersHistory
 
 
 def test_a_few_histories_keep_the_laws():
@@ -20,6 +20,12 @@ def test_histories_with_retries_keep_the_laws(count):
 @pytest.mark.slow
 def test_a_successor_waits_for_workers_that_return_after_their_relay():
     assert not first_failure([1, 1028], LateWorkersHistory)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [3, pytest.param(40, marks=pytest.mark.long)])
+def test_histories_with_fast_workers_keep_the_laws(count):
+    assert not first_failure(range(count), FastWorkersHistory)
 
 
 @pytest.mark.long
