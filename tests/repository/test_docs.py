@@ -81,6 +81,7 @@ TYPED = {
     "docs/how-to/share-work.md": "manual/test_docs_commands.py",
     "docs/how-to/follow-many-topics.md": "manual/test_docs_commands.py",
     "docs/how-to/keep-the-latest.md": "manual/test_table_guide.py",
+    "docs/how-to/encrypt.md": "manual/test_encryption_guide.py",
     "docs/how-to/read-history.md": "manual/test_docs_commands.py",
     "docs/how-to/sign-post-quantum.md": "manual/test_post_quantum.py",
     "docs/how-to/simulate.md": "manual/test_docs_commands.py",

@@ -129,7 +129,7 @@ def test_the_commands_check_and_a_retry_admits_no_refused_job(unguarded, tmp_pat
         assert run("sub", *words, "--count", "1")[:2] == (0, "pay 10\n")
     for words, why in (
         (["--pattern", "/testing/**", "--owner", owner], "a pattern has no owner"),
-        ([OPEN, "--owner", f"/typo={owner}"], "does not read the topic"),
+        ([OPEN, "--owner", f"/typo={owner}"], "does not use the topic"),
         ([OPEN, "--owner", "12"], "--owner"),
     ):
         code, _, said = run("sub", *words)

@@ -14,10 +14,11 @@ Source: docs/how-to/encrypt.md.
 """
 
 import math
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Final, Protocol
 
 from luxrelay.bus import Code, ContentId, NamespaceId, SigningKey
 from luxrelay.bus.encryption.keyring import Keyring, TopicSecrets
@@ -27,13 +28,11 @@ from luxrelay.bus.policies.registry import RegistryConfig
 from luxrelay.bus.policy import default_policy_hash
 from luxrelay.bus.records.dead_letter import DeadLetter
 from luxrelay.client.core.message import MessageSource
-from luxrelay.client.core.relay_choice import FAULTS, may_retry
+from luxrelay.client.core.owners.watch import PolicyWatch
+from luxrelay.client.core.ports import Job, LaneRelay, Runtime
+from luxrelay.client.core.relay_choice import FAULTS, RelayChoice, may_retry
 from luxrelay.client.core.topics import namespace_of
-from luxrelay.errors import DecryptionError
-
-if TYPE_CHECKING:
-    from luxrelay.client.core.client import ClientCore
-    from luxrelay.client.core.owners.watch import PolicyWatch
+from luxrelay.errors import DecryptionError, LuxRelayError
 
 REPORTED_REASONS: Final = frozenset({"damaged", "earlier"})
 """The failures that a reader reports and passes."""
@@ -41,10 +40,26 @@ _GRACE_MS: Final = RegistryConfig().grace_ms
 _PLAIN_MAX: Final = 4096
 
 
-class Decryption:
+class _ReadingClient[Port: LaneRelay](Protocol):
+    """What decryption needs of the `ClientCore` that keeps it."""
+
+    runtime: Runtime
+
+    @property
+    def owners(self) -> Mapping[NamespaceId, PolicyWatch]: ...
+    def relays_for(self, topics: Sequence[str]) -> RelayChoice[Port]: ...
+    def report_outage(self, error: LuxRelayError) -> None: ...
+    def pause_s(self, failures: int) -> float: ...
+    async def first[Result](self, call: Job[Result]) -> Result: ...
+    async def any_relay[Result](
+        self, relays: RelayChoice[Port], ask: Callable[[Port], Awaitable[Result]]
+    ) -> Result: ...
+
+
+class Decryption[Port: LaneRelay]:
     """Has the client's signing key, and the secrets that it has unlocked."""
 
-    def __init__(self, core: ClientCore[Any]) -> None:
+    def __init__(self, core: _ReadingClient[Port]) -> None:
         self._core = core
         self.key: SigningKey | None = None
         self._unlocked: dict[NamespaceId, tuple[Keyring, RecordDecryptor]] = {}
