@@ -266,8 +266,8 @@ def _publish(
         for payload, options in fields.calls(batch):
             client.send(topic, payload, **options)
     else:
-        for run in fields.runs(batch):
-            client._send_run(topic, run)  # noqa: SLF001  lines need no pyarrow
+        for pending in fields.pending(batch):
+            client._send_records(topic, pending)  # noqa: SLF001  lines need no pyarrow
     client.flush()  # while input is waited for, nobody would notice a failure
 
 

@@ -39,7 +39,7 @@ from luxrelay.client.core.backoff import WAIT_S, patiently
 from luxrelay.client.core.envelope import PayloadWrapper, with_attributes
 from luxrelay.client.core.event_log import log_event
 from luxrelay.client.core.history import HistoryPage, read_history
-from luxrelay.client.core.lanes.run import Run, Sendable
+from luxrelay.client.core.lanes.pending import PendingRecords, Sendable
 from luxrelay.client.core.lanes.sender import PublisherStats
 from luxrelay.client.core.lanes.table import PublishLaneTable
 from luxrelay.client.core.moving import leave_if_impaired
@@ -322,8 +322,8 @@ class AsyncClient(OpensOnUse):
         self._require_open()
         records = await self._core.runtime.compute(partial(_table_records, topic, table))
         with records.returning_unsent():
-            for run in records.runs():
-                await self._send_run(topic, run)
+            for pending in records.pending():
+                await self._send_records(topic, pending)
 
     async def flush(self) -> None:
         """Wait until every queued message is stored.
@@ -712,10 +712,12 @@ class AsyncClient(OpensOnUse):
         self._require_open()
         return await self._lanes.lane(topic).publish(blob, ciphertext, timeout_s=timeout_s)
 
-    async def _send_run(self, topic: str | bytes, run: Run, wait_s: float | None = None) -> None:
+    async def _send_records(
+        self, topic: str | bytes, pending: PendingRecords, wait_s: float | None = None
+    ) -> None:
         await self._core.runtime.share()
         self._require_open()
-        await self._lanes.lane(topic).send_run(run, wait_s, packs=self._wrapper.packs)
+        await self._lanes.lane(topic).send_records(pending, wait_s, packs=self._wrapper.packs)
 
     async def _send_queued(
         self,
@@ -936,14 +938,14 @@ class Client(BlockingForm[AsyncClient]):
         self._open_inner()
         records = _table_records(topic, table)
         with records.returning_unsent():
-            for run in records.runs():
-                self._send_run(topic, run)
+            for pending in records.pending():
+                self._send_records(topic, pending)
             self._secure_queue(self._kept.flush)
 
-    def _send_run(self, topic: str | bytes, run: Run) -> None:
-        """Queue checked records; after an error the run has those that are not queued."""
+    def _send_records(self, topic: str | bytes, pending: PendingRecords) -> None:
+        """Queue checked records; after an error ``pending`` has the rest."""
         wait_s = self._wait_for_room_s(self._wait_s)
-        self._call(self._inner._send_run, topic, run, wait_s, publish_s=wait_s)  # noqa: SLF001
+        self._call(self._inner._send_records, topic, pending, wait_s, publish_s=wait_s)  # noqa: SLF001
 
     def flush(self) -> None:
         """Return once everything is stored; see `AsyncClient.flush`."""

@@ -98,9 +98,9 @@ def test_the_source_and_the_archive_have_keys_in_the_order_of_tables(feed, tmp_p
     assert without["attributes"][4:].to_pylist() == [None] * 4
     assert not {*names[1:]} & {*without.column_names}
     for table in read, without:  # as `send_arrow` would send them
-        (run,) = TableRecords(table).runs()
-        assert run.payloads[:4] == [b"0", b"1" * 999, b"2", b""]
-        assert run.cells[:4] == [encode_fields({"n": "1"}, key="a"), *cells]
+        (pending,) = TableRecords(table).pending()
+        assert pending.payloads[:4] == [b"0", b"1" * 999, b"2", b""]
+        assert pending.cells[:4] == [encode_fields({"n": "1"}, key="a"), *cells]
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ import pytest
 from luxrelay import Client, DeadLetter
 from luxrelay.bus.records.fields import encode_fields
 from luxrelay.client import PublisherConfig
-from luxrelay.client.core.lanes.run import Run
+from luxrelay.client.core.lanes.pending import PendingRecords
 from luxrelay.client.core.message import MessageSource
 
 from .conftest import PATIENCE_S, ROOM
@@ -88,7 +88,7 @@ def test_a_record_that_fails_its_program_is_a_dead_letter_and_a_retry_alone(
     begin(["dev", "--port", "0"], "dev.log", "ready;")
     cells = [b"", encode_fields({"n": "1"}), b""]
     with Client(pack=True) as publisher:
-        publisher._send_run(ROOM, Run([b"a", b"bad", b"c"], cells))
+        publisher._send_records(ROOM, PendingRecords([b"a", b"bad", b"c"], cells))
     script = 'x=$(cat); echo "$x $JOB_ATTRIBUTES $JOB_ID" >> "$0"; [ "$x" != bad ]'
     words = ["group", "work", ROOM, "g", "--max-attempts", "1", "--", "sh", "-c", script]
     begin([*words, str(seen := tmp_path / "seen")], "work.log", "exit code 1")

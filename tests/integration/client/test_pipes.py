@@ -261,13 +261,13 @@ def test_a_line_leaves_while_the_pipe_stays_open(publish, relay, topic):
 @pytest.mark.regression
 @pytest.mark.parametrize("is_stuck", [False, True])
 def test_sigterm_lets_pub_finish_its_lines(run, relay, topic, monkeypatch, is_stuck):
-    def send(client, name, lines, real=Client._send_run):
+    def send(client, name, lines, real=Client._send_records):
         real(client, name, lines.take(1))
         os.kill(os.getpid(), signal.SIGTERM)
         threading.Event().wait(PATIENCE_S if is_stuck else 0)
         real(client, name, lines)
 
-    monkeypatch.setattr(Client, "_send_run", send)
+    monkeypatch.setattr(Client, "_send_records", send)
     monkeypatch.setattr("luxrelay.cli.process.stopping.FINISH_S", 0.05 if is_stuck else PATIENCE_S)
     code, _, _ = run("pub", topic, "--key", "key", stdin=b"a\nb\nc\n")
     assert code == 143

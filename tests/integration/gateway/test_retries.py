@@ -18,7 +18,7 @@ from luxrelay.bus.records.fields import encode_fields
 from luxrelay.bus.records.pack import new_pack
 from luxrelay.cli.main import main
 from luxrelay.client import LaneSigner
-from luxrelay.client.core.lanes.run import Run
+from luxrelay.client.core.lanes.pending import PendingRecords
 from luxrelay.node.core.groups.letters import dead_letters, retry_driver, retry_jobs
 from luxrelay.node.store.config import take_cut_offs
 from luxrelay.node.store.cut_offs import CutOff, CutOffs
@@ -158,7 +158,9 @@ def send_jobs(shop, kind):
     """Publish three jobs with one key, and return their payloads."""
     if kind == "records":
         with Client(shop.relay.stand.address, shop.token, pack=True) as client:
-            client._send_run(TOPIC, Run([b"0", b"1", b"2"], [encode_fields(key="a")] * 3))
+            client._send_records(
+                TOPIC, PendingRecords([b"0", b"1", b"2"], [encode_fields(key="a")] * 3)
+            )
         return [b"0", b"1", b"2"]
     size = MAX_BLOB_BYTES - 64 if kind == "large" else 8
     texts = [random.Random(1).randbytes(size), b"1", b"2"]

@@ -14,7 +14,7 @@ from luxrelay.bus.verdict import Receipt
 from luxrelay.client import LaneSigner
 from luxrelay.client.core.envelope import PayloadWrapper
 from luxrelay.client.core.lanes.backlog import PublishBacklog
-from luxrelay.client.core.lanes.run import Run
+from luxrelay.client.core.lanes.pending import PendingRecords
 from luxrelay.client.core.message import MessageSource
 from luxrelay.errors import PublishError
 
@@ -191,7 +191,7 @@ async def test_the_queue_is_bounded_and_closing_gives_it_back():
 
 def with_signed_pack():
     backlog = PublishBacklog(LaneSigner(SigningKey.generate(), topic_namespace(TOPIC)))
-    backlog.add_records(Run(LINES[:7]), 1)
+    backlog.add_records(PendingRecords(LINES[:7]), 1)
     return backlog, backlog.outgoing(*backlog.batch(1, 1, 1000))
 
 

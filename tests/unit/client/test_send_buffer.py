@@ -5,7 +5,7 @@ from itertools import count, product
 from threading import Event, Thread
 
 from luxrelay.client.core.lanes.buffer import SendBuffer
-from luxrelay.client.core.lanes.run import Run
+from luxrelay.client.core.lanes.pending import PendingRecords
 
 SAME = b"the very same object"
 
@@ -62,7 +62,7 @@ def test_a_call_that_sees_the_seal_before_the_loop_has_cut_the_list_agrees_with_
         )
         resumed.set()
         thread.join()
-        assert taken == [Run([SAME], [b"R\0k"], 0, [20])] * accepted[0]
+        assert taken == [PendingRecords([SAME], [b"R\0k"], 0, [20])] * accepted[0]
 
 
 def test_two_calls_with_one_object_get_a_place_each_while_there_is_room():

@@ -17,7 +17,7 @@ from luxrelay.bus.records.excerpt import Excerpt
 from luxrelay.bus.records.pack import encode_attributes, pack, record_count, rows_of
 from luxrelay.client.core.envelope import PayloadWrapper, arguments_of
 from luxrelay.client.core.lanes.packing import BUSY_FROM, PACE_S
-from luxrelay.client.core.lanes.run import Run
+from luxrelay.client.core.lanes.pending import PendingRecords
 from luxrelay.errors import PublishError
 from luxrelay.node.core.commit.payload_limit import PayloadLimit
 
@@ -254,9 +254,9 @@ async def test_a_pack_that_was_signed_ahead_is_cut_again_for_a_lower_limit():
 async def test_runs_of_records_follow_the_same_rule(allows):
     lanes = await unasked(relay := PackingRelay(allows=allows))
     for first in range(0, 1200, 400):
-        await lanes.lane(TOPIC).send_run(Run(LINES[first : first + 400]))
+        await lanes.lane(TOPIC).send_records(PendingRecords(LINES[first : first + 400]))
     await lanes.flush()
-    await lanes.lane(TOPIC).send_run(Run(LINES[1200:1201]))
+    await lanes.lane(TOPIC).send_records(PendingRecords(LINES[1200:1201]))
     await lanes.flush()
     assert relay.payloads() == LINES[:1201]
     assert sum(len(rows_of(each.blob) or ()) for each in relay.log) == 1200 * allows
@@ -266,7 +266,7 @@ async def test_runs_of_records_follow_the_same_rule(allows):
 @virtual
 async def test_a_run_keeps_to_the_limits_of_the_queue(limit):
     lanes = await unasked(relay := PackingRelay(), **limit)
-    await lanes.lane(TOPIC).send_run(Run(LINES[:400]))
+    await lanes.lane(TOPIC).send_records(PendingRecords(LINES[:400]))
     await lanes.flush()
     assert relay.payloads() == LINES[:400]
     assert 25 < lanes.sender.queue.records_peak <= 50

@@ -8,7 +8,7 @@ from typing import Any, Final
 from luxrelay.base.parsing.text import clean
 from luxrelay.bus.records.fields import Row, encode_fields
 from luxrelay.client.core.envelope import RECORD_BYTES_MAX, checked_cell
-from luxrelay.client.core.lanes.run import Run
+from luxrelay.client.core.lanes.pending import PendingRecords
 from luxrelay.errors import BusArgumentError, ClientArgumentError, InputError, UsageError
 
 _HINT: Final = "the messages before it are published; go on from this one"
@@ -79,7 +79,7 @@ class RecordFields:
             elif self.is_message(line):
                 yield self._call(line)
 
-    def runs(self, lines: list[bytes]) -> Iterator[Run]:
+    def pending(self, lines: list[bytes]) -> Iterator[PendingRecords]:
         """Yield the same messages as `calls` does, together; they must have no sidecar.
 
         The messages before a line that cannot be sent come before its error.
@@ -88,16 +88,16 @@ class RecordFields:
         if not self._names and max(map(len, lines)) <= RECORD_BYTES_MAX:
             self._lines += len(lines)
             cell = _cell(b"", self._shared)
-            yield Run(lines.copy(), [cell] * len(lines) if cell else None, delay_ms)
+            yield PendingRecords(lines.copy(), [cell] * len(lines) if cell else None, delay_ms)
             return
         rows: list[Row] = []
         try:
             for payload, options in self.calls(lines):
                 rows.append((payload, _cell(payload, options)))
         except InputError, ClientArgumentError:
-            yield Run.of_rows(rows, delay_ms)
+            yield PendingRecords.of_rows(rows, delay_ms)
             raise
-        yield Run.of_rows(rows, delay_ms)
+        yield PendingRecords.of_rows(rows, delay_ms)
 
     def _call(self, line: bytes) -> tuple[bytes, dict[str, Any]]:
         try:

@@ -21,14 +21,14 @@ from luxrelay.bus.records.envelope import (
 )
 from luxrelay.bus.records.fields import DELETION_KIND, RECORD_KIND
 from luxrelay.bus.records.pack import RECORDS_MAX
-from luxrelay.client.core.lanes.run import Run
+from luxrelay.client.core.lanes.pending import PendingRecords
 
 BYTES: Final = pa.large_binary()
 """The type of all values; Spark's strings need not be UTF-8."""
 ENTRIES: Final = pa.large_list(pa.struct([("key", BYTES), ("value", BYTES)]))
 """The type of attributes."""
-RUN_BYTES: Final = 1024 * 1024
-"""The client's queue has room for several runs, so it packs one while it sends another."""
+PENDING_BYTES: Final = 1024 * 1024
+"""The client's queue has room for several times this, so it packs some while it sends others."""
 _CELL_BYTES_MAX: Final = ENVELOPE_BYTES_MAX // 2
 _ATTRIBUTES_MAX: Final = ATTRIBUTES_MAX - 2
 """A cell within both limits fits an envelope, where a record key and a deletion are attributes
@@ -86,21 +86,21 @@ def payloads_of(values: pa.Array, deleted: pa.Array | None) -> pa.Array:
     return pc.if_else(deleted.fill_null(fill_value=False), payloads.fill_null(b""), payloads)
 
 
-def runs_of(parts: Sequence[RecordColumns], delay_ms: int = 0) -> Iterator[Run]:
-    """Yield the records of some parts, about `RUN_BYTES` at a time."""
+def pending_of(parts: Sequence[RecordColumns], delay_ms: int = 0) -> Iterator[PendingRecords]:
+    """Yield the records of some parts, about `PENDING_BYTES` at a time."""
     records = parts[0]
     if len(parts) > 1:
         records = RecordColumns(*map(pa.concat_arrays, zip(*parts, strict=True)))
     cell_bytes = lengths(records.cells)
     sizes = lengths(records.payloads) + cell_bytes
     ends = np.cumsum(sizes)
-    cuts = np.flatnonzero(np.diff(ends // RUN_BYTES)) + 1
+    cuts = np.flatnonzero(np.diff(ends // PENDING_BYTES)) + 1
     for start, end in pairwise([0, *cuts.tolist(), len(ends)]):
         for first in range(start, end, RECORDS_MAX):
             last = min(end, first + RECORDS_MAX)
             payloads, cells = records.between(first, last)
             listed = cells.to_pylist() if cell_bytes[first:last].any() else None
-            yield Run(payloads.to_pylist(), listed, delay_ms, sizes[first:last].tolist())
+            yield PendingRecords(payloads.to_pylist(), listed, delay_ms, sizes[first:last].tolist())
 
 
 def sorting_order(values: pa.ChunkedArray) -> NDArray[np.int64]:

@@ -20,12 +20,12 @@ from luxrelay.client.arrow.envelopes import envelope_of
 from luxrelay.client.arrow.records import (
     BYTES,
     RecordColumns,
-    runs_of,
+    pending_of,
     sorting_order,
     usual_records,
 )
 from luxrelay.client.core.envelope import RECORD_BYTES_MAX, checked_cell
-from luxrelay.client.core.lanes.run import Run
+from luxrelay.client.core.lanes.pending import PendingRecords
 from luxrelay.errors import BusArgumentError, ClientArgumentError, PublishError
 
 _PART_ROWS: Final = 65_536
@@ -58,18 +58,18 @@ class TableRecords:
         self._rows = rows
         self._parts = [self._part(first) for first in range(0, len(rows), _PART_ROWS)]
         self._given = 0
-        """How many records the runs so far had."""
-        self._last = Run([])
+        """How many records have been yielded."""
+        self._last = PendingRecords([])
 
-    def runs(self) -> Iterator[Run]:
-        """Yield all records, once. The caller removes from a run those that it has queued."""
+    def pending(self) -> Iterator[PendingRecords]:
+        """Yield all records, once. The caller removes from each part those that it has queued."""
         for records, delays_ms in self._parts:
             changes = (np.flatnonzero(np.diff(delays_ms)) + 1).tolist()
             for start, end in pairwise([0, *changes, len(delays_ms)]):
-                for run in runs_of([records.between(start, end)], int(delays_ms[start])):
-                    self._given += len(run)
-                    self._last = run
-                    yield run
+                for pending in pending_of([records.between(start, end)], int(delays_ms[start])):
+                    self._given += len(pending)
+                    self._last = pending
+                    yield pending
 
     @contextmanager
     def returning_unsent(self) -> Iterator[None]:

@@ -17,7 +17,7 @@ from luxrelay.bus.records.envelope import (
 )
 from luxrelay.bus.records.fields import decode_fields, encode_fields, plain_blob
 from luxrelay.bus.records.pack import delay_of, rows_of
-from luxrelay.client.core.lanes.run import DelayedRow, Sendable
+from luxrelay.client.core.lanes.pending import DelayedRow, Sendable
 from luxrelay.client.values import checked_payload
 from luxrelay.errors import BusArgumentError, ClientArgumentError
 

@@ -22,7 +22,7 @@ from typing import Final
 
 from luxrelay.base.os.system import FileLock
 from luxrelay.bus.records.fields import Row
-from luxrelay.client.core.lanes.run import row_bytes
+from luxrelay.client.core.lanes.pending import row_bytes
 from luxrelay.client.logs.batch import saved_end
 from luxrelay.client.logs.destination import LogDestination
 from luxrelay.client.logs.records import drop_notice

@@ -13,8 +13,8 @@ from luxrelay.bus import Code, FeePayer, SigningKey, TFHECiphertext
 from luxrelay.bus.prepaid import PrepaidPayer
 from luxrelay.bus.records.envelope import MessageEnvelope
 from luxrelay.client import Client, Connection, PublisherConfig
-from luxrelay.client.arrow.records import RecordColumns, runs_of
-from luxrelay.client.core.lanes.run import Run
+from luxrelay.client.arrow.records import RecordColumns, pending_of
+from luxrelay.client.core.lanes.pending import PendingRecords
 from luxrelay.client.core.relay_choice import may_retry
 from luxrelay.errors import ClientRefusedError, ClientUnreachableError, PolicyError, PublishError
 from luxrelay.spark.sink.options import WHERE
@@ -103,7 +103,7 @@ def publish(
     client = sender.open().__enter__()
     try:
         for topic, rows in _by_topic(messages):
-            waiting = deque(_in_runs(rows))
+            waiting = deque(_as_pending(rows))
             _past_refusals(partial(_send, client, topic, waiting), invalid, waiting)
         _past_refusals(client.flush, invalid)
     except BaseException:
@@ -113,21 +113,21 @@ def publish(
     client.close()
 
 
-def _in_runs(
+def _as_pending(
     rows: Iterable[MessageContent | RecordColumns],
-) -> Iterator[MessageContent | Run]:
+) -> Iterator[MessageContent | PendingRecords]:
     for kind, parts in groupby(rows, type):
         if kind is RecordColumns:
-            yield from runs_of(cast("list[RecordColumns]", list(parts)))
+            yield from pending_of(cast("list[RecordColumns]", list(parts)))
         else:
             yield from cast("Iterator[MessageContent]", parts)
 
 
-def _send(client: Client, topic: str, rows: deque[MessageContent | Run]) -> None:
+def _send(client: Client, topic: str, rows: deque[MessageContent | PendingRecords]) -> None:
     """Queue rows; after an error, those that are left."""
     while rows:
-        if isinstance(row := rows[0], Run):
-            client._send_run(topic, row)  # noqa: SLF001  no user has cells
+        if isinstance(row := rows[0], PendingRecords):
+            client._send_records(topic, row)  # noqa: SLF001  no user has cells
         elif (envelope := row.envelope) is None:
             client.send(topic, row.payload, ciphertext=row.ciphertext)
         else:
@@ -147,7 +147,7 @@ def _send(client: Client, topic: str, rows: deque[MessageContent | Run]) -> None
 def _past_refusals(
     call: Callable[[], None],
     invalid: Unpublishable,
-    waiting: Sequence[MessageContent | Run] = (),
+    waiting: Sequence[MessageContent | PendingRecords] = (),
 ) -> None:
     """Call again after each refusal that is the row's own, where such rows are skipped."""
     while True:
@@ -164,7 +164,7 @@ def _past_refusals(
                 raise
             refused = len(error.payloads)
             # A single row that was at hand is among them, and is sent again.
-            if error.withdrawn and not isinstance(waiting[0], Run):
+            if error.withdrawn and not isinstance(waiting[0], PendingRecords):
                 refused -= 1
             invalid.take(error.topics[0], _FINAL[error.verdict_code], "", refused)
 

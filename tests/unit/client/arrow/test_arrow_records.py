@@ -7,7 +7,13 @@ from hypothesis import strategies as st
 
 from luxrelay.bus.records.fields import encode_fields
 from luxrelay.bus.records.pack import RECORDS_MAX
-from luxrelay.client.arrow.records import BYTES, RUN_BYTES, RecordColumns, encoded_cells, runs_of
+from luxrelay.client.arrow.records import (
+    BYTES,
+    PENDING_BYTES,
+    RecordColumns,
+    encoded_cells,
+    pending_of,
+)
 from luxrelay.errors import BusArgumentError
 
 MAP = pa.map_(pa.string(), pa.string())
@@ -52,12 +58,14 @@ def test_runs_have_every_record_and_fit_a_queue(size, cell):
     payloads = [b"%d" % n * size for n in range(2 * RECORDS_MAX + 1)]
     records = RecordColumns(pa.array(payloads, BYTES), pa.array([cell] * len(payloads), BYTES))
 
-    runs = list(runs_of([records.between(0, 5), records.between(5, len(payloads))]))
+    parts = list(pending_of([records.between(0, 5), records.between(5, len(payloads))]))
 
-    assert [payload for run in runs for payload in run.payloads] == payloads
-    assert all(run.cells == ([cell] * len(run.payloads) if cell else None) for run in runs)
-    assert max(len(run.payloads) for run in runs) <= RECORDS_MAX
-    assert max(sum(map(len, run.payloads)) for run in runs) < 2 * RUN_BYTES
+    assert [payload for pending in parts for payload in pending.payloads] == payloads
+    assert all(
+        pending.cells == ([cell] * len(pending.payloads) if cell else None) for pending in parts
+    )
+    assert max(len(pending.payloads) for pending in parts) <= RECORDS_MAX
+    assert max(sum(map(len, pending.payloads)) for pending in parts) < 2 * PENDING_BYTES
 
 
 def test_a_copy_shares_no_memory():

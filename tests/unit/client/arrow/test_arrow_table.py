@@ -43,9 +43,11 @@ def expected(rows):
 
 def records(table):
     return [
-        (payload, *decode_fields(cell), run.delay_ms)
-        for run in TableRecords(table).runs()
-        for payload, cell in zip(run.payloads, run.cells or [b""] * len(run), strict=True)
+        (payload, *decode_fields(cell), pending.delay_ms)
+        for pending in TableRecords(table).pending()
+        for payload, cell in zip(
+            pending.payloads, pending.cells or [b""] * len(pending), strict=True
+        )
     ]
 
 
@@ -183,7 +185,7 @@ def test_a_bad_table_is_refused(table, says):
 
 def test_an_error_has_the_rows_that_were_not_queued():
     rows = TableRecords(table_of(ROWS))
-    next(rows.runs()).drop(2)
+    next(rows.pending()).drop(2)
 
     with pytest.raises(PublishError, match="unsent") as raised, rows.returning_unsent():
         raise PublishError("refused")

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from itertools import count
 from typing import Any, Final
 
-from luxrelay.client.core.lanes.run import Run, Sendable
+from luxrelay.client.core.lanes.pending import PendingRecords, Sendable
 
 _PAYLOAD, _CELL, _SIZE, _TICKET, _WIDTH = range(5)
 
@@ -83,7 +83,7 @@ class SendBuffer:
             self._wake = None  # last, so that Ctrl-C cannot leave the loop asleep
         return True
 
-    def take(self) -> list[Sendable | Run]:
+    def take(self) -> list[Sendable | PendingRecords]:
         """Refuse all further items, and return those that it has; once, on the event loop."""
         self._count_max = 0  # first, so that a call which appends after the end sees it
         payloads = self._column(_PAYLOAD)
@@ -92,7 +92,7 @@ class SendBuffer:
             return [x if y is None else (x, y) for x, y in zip(payloads, cells, strict=True)]
         if not payloads:
             return []
-        return [Run(payloads, cells if any(cells) else None, 0, self._column(_SIZE))]
+        return [PendingRecords(payloads, cells if any(cells) else None, 0, self._column(_SIZE))]
 
     def _column(self, first: int) -> list[Any]:
         """Return one part of each item that has come before the seal."""

@@ -37,9 +37,9 @@ from luxrelay.client.core.envelope import arguments_of, blob_of
 from luxrelay.client.core.lanes.buffer import NO_ROOM, SendBuffer
 from luxrelay.client.core.lanes.courier import Courier
 from luxrelay.client.core.lanes.packing import PACE_S
+from luxrelay.client.core.lanes.pending import DelayedRow, PendingRecords, Sendable
 from luxrelay.client.core.lanes.queued import QueuedMessage
 from luxrelay.client.core.lanes.room import QueueShare
-from luxrelay.client.core.lanes.run import DelayedRow, Run, Sendable
 from luxrelay.client.core.lanes.sender import PublisherStats, SenderContext
 from luxrelay.client.core.proof_file import provable
 from luxrelay.client.values import checked_payload
@@ -275,31 +275,37 @@ class PublishLane(Activity):
         if self._unreported is not None:
             await self._raise_earlier(blob_of(payload))
         if isinstance(payload, tuple):
-            await self._queue_records(Run.of_rows([payload]), wait_s)
+            await self._queue_records(PendingRecords.of_rows([payload]), wait_s)
         elif isinstance(payload, DelayedRow):
-            await self._queue_records(Run.of_rows([payload.row], payload.delay_ms), wait_s)
+            await self._queue_records(
+                PendingRecords.of_rows([payload.row], payload.delay_ms), wait_s
+            )
         else:
             await self._queue(payload, ciphertext, wait_s)
         if self._wake_from_thread is None and not self._sender.kzg:
             self._wake_from_thread = self._runtime.from_any_thread(self._collect)
             self._collect()
 
-    async def send_run(self, run: Run, wait_s: float | None = None, *, packs: bool = True) -> None:
-        """Queue records as `send` would one by one; after an error the run has those that are not.
+    async def send_records(
+        self, pending: PendingRecords, wait_s: float | None = None, *, packs: bool = True
+    ) -> None:
+        """Queue records as `send` would one by one; after an error ``pending`` has the rest.
 
         Without ``packs``, each becomes a plain message at once.
         """
         backlog = self._backlog
-        while run:
+        while pending:
             if self._unreported is not None:
                 await self.raise_failed()
             if not packs:
-                await self._queue(plain_blob(run.first_row, run.delay_ms), None, wait_s)
-                run.drop(1)
+                await self._queue(plain_blob(pending.first_row, pending.delay_ms), None, wait_s)
+                pending.drop(1)
                 continue
-            await self._wait_for_room(run.sizes[0] + backlog.row_bytes, wait_s)
+            await self._wait_for_room(pending.sizes[0] + backlog.row_bytes, wait_s)
             count_max, bytes_max = self._share.grant(is_packing=backlog.packing.is_on)
-            self._add_records(run.take(run.fitting(count_max, bytes_max, backlog.row_bytes)))
+            self._add_records(
+                pending.take(pending.fitting(count_max, bytes_max, backlog.row_bytes))
+            )
             self._wake()
             self._count()
 
@@ -314,9 +320,9 @@ class PublishLane(Activity):
             self._give_back(error, [QueuedMessage(blob, kzg=False)])
             raise
 
-    async def _queue_records(self, run: Run, wait_s: float | None) -> None:
-        await self._wait_for_room(self._backlog.size_of(run), wait_s)
-        self._add_records(run)
+    async def _queue_records(self, pending: PendingRecords, wait_s: float | None) -> None:
+        await self._wait_for_room(self._backlog.size_of(pending), wait_s)
+        self._add_records(pending)
         self._wake()
         self._count()
 
@@ -360,17 +366,17 @@ class PublishLane(Activity):
     def _is_flushed(self) -> bool:
         return len(self._backlog) <= sum(not each.outcome for each in self._unwanted)
 
-    def _add_all(self, payloads: Sequence[Sendable | Run]) -> None:
+    def _add_all(self, payloads: Sequence[Sendable | PendingRecords]) -> None:
         for kind, items in groupby(payloads, type):
-            if kind is Run:
-                for run in items:
-                    self._add_records(cast("Run", run))
+            if kind is PendingRecords:
+                for pending in items:
+                    self._add_records(cast("PendingRecords", pending))
             elif kind is tuple:
-                self._add_records(Run.of_rows(cast("list[Row]", list(items))))
+                self._add_records(PendingRecords.of_rows(cast("list[Row]", list(items))))
             elif kind is DelayedRow:
                 delayed = cast("Iterator[DelayedRow]", items)
                 for delay_ms, same in groupby(delayed, attrgetter("delay_ms")):
-                    self._add_records(Run.of_rows([each.row for each in same], delay_ms))
+                    self._add_records(PendingRecords.of_rows([each.row for each in same], delay_ms))
             else:
                 for payload in items:
                     self._add(QueuedMessage(cast("bytes", payload)))
@@ -380,11 +386,11 @@ class PublishLane(Activity):
         self._numbered += message.count
         self._backlog.add(message)
 
-    def _add_records(self, run: Run) -> None:
-        self._sender.note_sent(len(run), self._runtime.now())
+    def _add_records(self, pending: PendingRecords) -> None:
+        self._sender.note_sent(len(pending), self._runtime.now())
         first = self._numbered + 1
-        self._numbered += len(run)
-        self._backlog.add_records(run, first)
+        self._numbered += len(pending)
+        self._backlog.add_records(pending, first)
 
     def _collect(self) -> None:
         """Move what application threads have queued to the backlog."""

@@ -18,7 +18,7 @@ from typing import Final
 from luxrelay.bus.records.fields import old_cell
 from luxrelay.bus.records.pack import NEWEST_FORMAT, PACK_BYTES_MAX, RECORDS_MAX, format_of
 from luxrelay.bus.records.packer import Packer
-from luxrelay.client.core.lanes.run import Run
+from luxrelay.client.core.lanes.pending import PendingRecords
 from luxrelay.client.core.ports import LaneStatus
 
 BUSY_FROM: Final = 256
@@ -88,28 +88,36 @@ class Packing:
         """Return whether the relay takes the format of a blob."""
         return format_of(blob) <= self._version
 
-    def _holds(self, run: Run) -> bool:
+    def _holds(self, pending: PendingRecords) -> bool:
         """Return whether the offered format has room for what the first record has."""
         if self._version == NEWEST_FORMAT:
             return True
-        return not run.delay_ms and old_cell(run.cells[0] if run.cells else b"") is not None
+        return (
+            not pending.delay_ms
+            and old_cell(pending.cells[0] if pending.cells else b"") is not None
+        )
 
     def blobs(
-        self, run: Run, overhead: int, *, packed: bool, keeps_last: bool = False
+        self, pending: PendingRecords, overhead: int, *, packed: bool, keeps_last: bool = False
     ) -> Iterator[tuple[bytes, int]]:
         """Yield messages with their counts, lazily; a pack has room for ``overhead`` more bytes."""
-        if self._obstacle and len(run) > 1 and self.is_wanted and not (packed and self._holds(run)):
+        if (
+            self._obstacle
+            and len(pending) > 1
+            and self.is_wanted
+            and not (packed and self._holds(pending))
+        ):
             self._hindered(self._obstacle)
         return self._packer.blobs(
-            run.payloads,
-            run.cells,
+            pending.payloads,
+            pending.cells,
             version=self._version if packed else 0,
             bytes_max=self.bytes_max - overhead,
             records_max=self.records_max,
             compress=self._compress and not self.record_overhead,  # ciphertext does not shrink
             record_overhead=self.record_overhead,
-            delay_ms=run.delay_ms,
+            delay_ms=pending.delay_ms,
             lone_is_plain=self.is_unasked,
-            sizes=run.sizes,
+            sizes=pending.sizes,
             keeps_last=keeps_last,
         )

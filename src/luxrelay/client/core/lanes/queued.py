@@ -11,8 +11,8 @@ from luxrelay.bus.records.excerpt import SIGNATURE_ATTRIBUTE
 from luxrelay.bus.records.pack import pack_head
 from luxrelay.bus.sidecar import TFHECiphertext
 from luxrelay.bus.verdict import Receipt
+from luxrelay.client.core.lanes.pending import PendingRecords
 from luxrelay.client.core.lanes.proof import ShownSlot
-from luxrelay.client.core.lanes.run import Run
 
 _EARLIER_MAX: Final = 16
 """Headers that a message remembers beside its current one."""
@@ -69,8 +69,8 @@ class QueuedMessage:
     sidecar: bytes = b""
     """Made of ``ciphertext`` for this header, to whose sequence it is bound."""
     count: int = 1
-    """The records of a pack or a run."""
-    run: Run | None = None
+    """Counts the records of a pack, or the pending ones."""
+    pending: PendingRecords | None = None
     """Records that are in no pack yet; ``payload`` is then empty."""
     columns: Columns | None = None
     """The records of a new pack, so that its first signature need not unpack it."""

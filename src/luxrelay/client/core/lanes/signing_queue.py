@@ -11,7 +11,7 @@ again, so it leaves no hole.
 *A message that is not stored* stays recorded until it has been *returned* to the application.
 *A message larger than all that were stored* ends its batch: if its size is refused, nothing is
 stored above it.
-*Records* wait together as one *run*, which is cut into messages when they are about to be signed;
+*Records* wait together as *pending*, and are cut into messages when they are about to be signed;
 `Packing` decides whether those are packs. The parts of a pack that is refused for its size need the
 following sequences. Unless the relay keeps those free, a clearly smaller message therefore does not
 follow a pack in one batch.
@@ -34,8 +34,8 @@ from luxrelay.bus.records.body import Columns
 from luxrelay.bus.records.leaves import SEED_BYTES
 from luxrelay.bus.verdict import Receipt
 from luxrelay.client.core.lanes.packing import Packing
+from luxrelay.client.core.lanes.pending import ROW_BYTES, PendingRecords
 from luxrelay.client.core.lanes.queued import QueuedMessage
-from luxrelay.client.core.lanes.run import ROW_BYTES, Run
 from luxrelay.client.lane import LaneSigner
 from luxrelay.client.values import Outgoing
 from luxrelay.errors import QuotaError
@@ -90,7 +90,7 @@ class SigningQueue:
         self._largest = -1
         """The size of the largest payload that was stored."""
         self._has_records = False
-        """Whether it has ever had a run or a pack."""
+        """Whether it has ever had pending records or a pack."""
         self._head_ms = 0
         self._spent_header = b""
         self._header_bytes = MIN_HEADER_BYTES
@@ -105,19 +105,19 @@ class SigningQueue:
         self._enter(message)
         self._has_records |= message.count > 1
 
-    def add_records(self, run: Run, number: int) -> None:
-        """Take over a run, whose first record has this `QueuedMessage.number`."""
+    def add_records(self, pending: PendingRecords, number: int) -> None:
+        """Take over records, of which the first has this `QueuedMessage.number`."""
         last = self._unsigned[-1] if self._unsigned else None
-        count = len(run)
-        size = self.size_of(run)
+        count = len(pending)
+        size = self.size_of(pending)
         self.records += count
         self.size_bytes += size
         self._has_records = True
-        if last is None or last.run is None or last.run.delay_ms != run.delay_ms:
-            last = QueuedMessage(b"", number=number, count=0, run=run)
+        if last is None or last.pending is None or last.pending.delay_ms != pending.delay_ms:
+            last = QueuedMessage(b"", number=number, count=0, pending=pending)
             self._unsigned.append(last)
         else:
-            last.run.extend(run)
+            last.pending.extend(pending)
         last.count += count
         last.size_bytes += size
 
@@ -127,9 +127,9 @@ class SigningQueue:
         # Their number has a limit of its own, unless the application has asked for packs.
         return 0 if self.packing.is_unasked else ROW_BYTES
 
-    def size_of(self, run: Run) -> int:
+    def size_of(self, pending: PendingRecords) -> int:
         """Return what waiting records count against that limit."""
-        return run.content_bytes + self.row_bytes * len(run)
+        return pending.content_bytes + self.row_bytes * len(pending)
 
     @property
     def wants_packs(self) -> bool:
@@ -144,7 +144,7 @@ class SigningQueue:
         if not self._has_records or not len(self):
             return 1
         first = self.signed[0] if self.signed else self._unsigned[0]
-        return first.count if first.run is None or self.packing.is_on else 1
+        return first.count if first.pending is None or self.packing.is_on else 1
 
     def _enter(self, message: QueuedMessage) -> None:
         self.records += message.count
@@ -160,10 +160,10 @@ class SigningQueue:
     def _cut(
         self, first: int, end: int, bytes_max: float = math.inf, *, keeps_rest: bool = True
     ) -> None:
-        """Make messages of the runs, and of the packs that the relay refuses, at some places.
+        """Make messages of pending records, and of packs that the relay refuses, at some places.
 
         It stops once they have ``bytes_max``. With ``keeps_rest``, records that fill no pack stay
-        a run if they have to wait anyway.
+        pending if they have to wait anyway.
         """
         if not self._has_records:
             return
@@ -174,35 +174,49 @@ class SigningQueue:
             whole = self._unsigned.popleft()
             left -= 1
             parts = [whole]
-            if run := whole.run or self._to_cut_again(whole):
-                # No part of a message that was signed may stay a run, which is not recorded.
-                room = (end - first - len(made), bytes_max) if whole.run else (len(run), math.inf)
-                packed = self.packing.is_on if whole.run else not whole.must_unpack
-                may_grow = keeps_rest and not left and whole.run is not None and self.packing.is_on
+            if pending := whole.pending or self._to_cut_again(whole):
+                # No part of a message that was signed may stay pending, which is not recorded.
+                room = (
+                    (end - first - len(made), bytes_max)
+                    if whole.pending
+                    else (len(pending), math.inf)
+                )
+                packed = self.packing.is_on if whole.pending else not whole.must_unpack
+                may_grow = (
+                    keeps_rest and not left and whole.pending is not None and self.packing.is_on
+                )
                 keeps_last = may_grow and bool(self.signed)
-                blobs = self._blobs(run, *room, packed=packed, keeps_last=keeps_last)
-                parts = self._parts(whole, run, blobs)
+                blobs = self._blobs(pending, *room, packed=packed, keeps_last=keeps_last)
+                parts = self._parts(whole, pending, blobs)
             made += parts
             bytes_max -= sum(each.size_bytes for each in parts)
         self._unsigned.extendleft(reversed(made))
         self._unsigned.rotate(first)
 
-    def _to_cut_again(self, message: QueuedMessage) -> Run | None:
+    def _to_cut_again(self, message: QueuedMessage) -> PendingRecords | None:
         is_large = message.count > 1 and message.size_bytes > self.packing.bytes_max
         is_large |= message.count > self.packing.records_max
         is_refused = is_large or message.must_unpack or self._is_unoffered(message)
-        return Run.of_pack(message.clear_payload) if is_refused else None
+        return PendingRecords.of_pack(message.clear_payload) if is_refused else None
 
     def _is_unoffered(self, message: QueuedMessage) -> bool:
         return message.is_pack and not self.packing.is_offered(message.payload)
 
     def _blobs(
-        self, run: Run, count_max: int, bytes_max: float, *, packed: bool, keeps_last: bool
+        self,
+        pending: PendingRecords,
+        count_max: int,
+        bytes_max: float,
+        *,
+        packed: bool,
+        keeps_last: bool,
     ) -> list[tuple[bytes, int]]:
-        """Return the first messages of a run; the last may go beyond ``bytes_max``."""
+        """Return the first messages of the records; the last may go beyond ``bytes_max``."""
         blobs = []
         overhead = self.signer._pack_overhead  # noqa: SLF001
-        for blob, count in self.packing.blobs(run, overhead, packed=packed, keeps_last=keeps_last):
+        for blob, count in self.packing.blobs(
+            pending, overhead, packed=packed, keeps_last=keeps_last
+        ):
             blobs.append((blob, count))
             bytes_max -= len(blob)
             if len(blobs) >= count_max or bytes_max <= 0:
@@ -210,26 +224,26 @@ class SigningQueue:
         return blobs
 
     def _parts(
-        self, whole: QueuedMessage, run: Run, blobs: list[tuple[bytes, int]]
+        self, whole: QueuedMessage, pending: PendingRecords, blobs: list[tuple[bytes, int]]
     ) -> list[QueuedMessage]:
-        """Return what takes the place of a run or a pack; the last part may be a run."""
+        """Return what takes the place of records or a pack; the last part may be pending."""
         self._leave(whole)
         parts = []
         number = whole.number
         taken = 0
         for blob, count in blobs:
             part = QueuedMessage(blob, number=number, recorded=whole.recorded, count=count)
-            part.columns = run.columns(taken, taken + count)
+            part.columns = pending.columns(taken, taken + count)
             if count > 1:
                 part.size_bytes += count * self.packing.record_overhead
             parts.append(part)
             number += count if number else 0
             taken += count
-        if taken < len(run):
-            whole.size_bytes -= sum(run.sizes[:taken]) + self.row_bytes * taken
-            run.drop(taken)
+        if taken < len(pending):
+            whole.size_bytes -= sum(pending.sizes[:taken]) + self.row_bytes * taken
+            pending.drop(taken)
             whole.number = number
-            whole.count = len(run)
+            whole.count = len(pending)
             parts.append(whole)
         for part in parts:
             self._enter(part)
@@ -321,7 +335,7 @@ class SigningQueue:
             self._cut(0, count_max, bytes_max)
             size = 0
             while self._unsigned and len(self.signed) < count_max and size < bytes_max:
-                if self._unsigned[0].run:
+                if self._unsigned[0].pending:
                     break
                 message = self._unsigned.popleft()
                 self.signed.append(message)
@@ -339,8 +353,8 @@ class SigningQueue:
         return self.signed[:count_max]
 
     def _ready(self) -> Iterator[QueuedMessage]:
-        """Yield the unsigned messages up to the first run."""
-        return takewhile(lambda each: each.run is None, self._unsigned)
+        """Yield the unsigned messages up to the first pending records."""
+        return takewhile(lambda each: each.pending is None, self._unsigned)
 
     def unsign(self) -> None:
         """Discard the signatures of a lane's first batch, which no relay has stored."""
@@ -356,10 +370,10 @@ class SigningQueue:
         drafted = len(self._drafts)
         if self.signer._is_prepaid or drafted >= min(drafts_max, len(self._unsigned)):  # noqa: SLF001
             return False
-        if self._unsigned[drafted].run:
+        if self._unsigned[drafted].pending:
             self._cut(drafted, min(drafts_max, drafted + _CUT_AHEAD_MAX), _CUT_AHEAD_BYTES)
         first = self._unsigned[drafted]
-        return not (first.run or (self.encrypt and _outgrows_blob(first)))
+        return not (first.pending or (self.encrypt and _outgrows_blob(first)))
 
     def draft(self, count: int, now_ms: int) -> None:
         """Sign up to ``count`` further messages ahead."""
@@ -367,7 +381,7 @@ class SigningQueue:
         self.signer.next_seq = self._drafts[-1].seq + 1 if drafted else following
         try:
             for message in islice(self._unsigned, drafted, drafted + count):
-                if message.run or (self.encrypt and _outgrows_blob(message)):
+                if message.pending or (self.encrypt and _outgrows_blob(message)):
                     break
                 seq = self.signer.next_seq
                 self._drafts.append(_Draft(message, *self._header(message, now_ms), seq, now_ms))

@@ -12,7 +12,7 @@ from luxrelay.client.core.activity import FairSemaphore
 from luxrelay.client.core.client import ClientCore
 from luxrelay.client.core.envelope import RECORD_BYTES_MAX
 from luxrelay.client.core.lanes.lane import PublishLane, close_lanes
-from luxrelay.client.core.lanes.run import Sendable
+from luxrelay.client.core.lanes.pending import Sendable
 from luxrelay.client.core.lanes.sender import PublisherStats, SenderContext
 from luxrelay.client.core.topics import name_or_id, namespace_of
 from luxrelay.client.core.unnamed_topic import UnnamedTopic

@@ -1,4 +1,4 @@
-"""`Run`: consecutive records of a lane that are in no message yet."""
+"""`PendingRecords`: consecutive records of a lane that are in no message yet."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -35,7 +35,7 @@ type Sendable = bytes | Row | DelayedRow
 
 
 @dataclass(slots=True)
-class Run:
+class PendingRecords:
     """Consecutive records that wait for a message, in columns as a pack has them."""
 
     payloads: list[bytes]
@@ -49,13 +49,13 @@ class Run:
         self.sizes = self.sizes or list(record_sizes((self.payloads, self.cells)))
 
     @classmethod
-    def of_rows(cls, rows: Sequence[Row], delay_ms: int = 0) -> Run:
-        """Return the run of some records."""
+    def of_rows(cls, rows: Sequence[Row], delay_ms: int = 0) -> PendingRecords:
+        """Return pending records that have these rows."""
         cells = list(map(itemgetter(1), rows))
         return cls(list(map(itemgetter(0), rows)), cells if any(cells) else None, delay_ms)
 
     @classmethod
-    def of_pack(cls, blob: bytes) -> Run | None:
+    def of_pack(cls, blob: bytes) -> PendingRecords | None:
         """Return the records of a pack; None for any other blob."""
         if (head := pack_head(blob)) is None or (columns := head.columns(blob)) is None:
             return None
@@ -86,17 +86,17 @@ class Run:
         """Return some of its records."""
         return self.payloads[first:end], self.cells[first:end] if self.cells else None
 
-    def extend(self, later: Run) -> None:
-        """Append the records of a run with the same delay, which must not be used any more."""
+    def extend(self, later: PendingRecords) -> None:
+        """Append later records with the same delay, which must not be used any more."""
         if later.cells or self.cells:
             self.cells = _joined(self.cells or [b""] * len(self), later.cells or [b""] * len(later))
         self.payloads = _joined(self.payloads, later.payloads)
         self.sizes = _joined(self.sizes, later.sizes)
 
-    def take(self, count: int) -> Run:
+    def take(self, count: int) -> PendingRecords:
         """Remove the first records, and return them."""
         cells = self.cells and self.cells[:count]
-        taken = Run(self.payloads[:count], cells, self.delay_ms, self.sizes[:count])
+        taken = PendingRecords(self.payloads[:count], cells, self.delay_ms, self.sizes[:count])
         self.drop(count)
         return taken
 
