@@ -2,8 +2,10 @@
 
 import { connect } from "./connection.js";
 import { listTopics, type TopicInfo } from "./directory.js";
+import { ReaderKey } from "./encryption/reading.js";
 import { ArgumentError, logWarning } from "./errors.js";
 import { type HistoryOptions, type HistoryPage, readHistory } from "./history.js";
+import type { SigningKey } from "./key.js";
 import type { Message } from "./message.js";
 import type { MessageOptions } from "./message-options.js";
 import { checkedOwners, type Owners } from "./owners/check.js";
@@ -22,13 +24,7 @@ import { opening } from "./wait.js";
 /** Beyond so many topics, the publisher that was used longest ago is closed if it is idle. */
 const PUBLISHERS_MAX = 1024;
 
-export type ClientOptions = Omit<PublisherOptions, "relay"> & {
-  /**
-   * The address of the owner of each of some topics. There, a message counts only if the newest version of the owner's
-   * signed policy admits its sender, or the owner's closure lists it; others are reported as `refused`.
-   */
-  owners?: Owners | undefined;
-};
+export type ClientOptions = Omit<PublisherOptions, "relay">;
 
 interface Closable {
   close(): Promise<void>;
@@ -58,6 +54,7 @@ function added(sum: PublisherStats, publisher: Publisher | undefined): Publisher
 export class Client {
   protected readonly options: PublisherOptions;
   protected readonly owners: Owners | undefined;
+  protected readonly readerKey = new ReaderKey(() => this.#signingKey());
   readonly #publishers = new Map<string, TopicPublisher>();
   readonly #common = newCommon();
   readonly #readers = new Set<Closable>();
@@ -82,7 +79,7 @@ export class Client {
   ) {
     healthOf.set(this, this.#health);
     this.owners = owners === undefined ? owners : Object.fromEntries(checkedOwners(owners));
-    this.options = { ...options, relay };
+    this.options = { ...options, relay, owners: this.owners };
     this.#recovering = options.store && this.#recover(options.store).catch(options.onWarning ?? logWarning);
   }
 
@@ -93,8 +90,7 @@ export class Client {
 
   /** Returns what subscribers see as `message.sender`. */
   async sender(): Promise<string> {
-    const { key, store = this.#common.memory } = this.options;
-    return (key ?? (await storedKey(store))).address;
+    return (await this.#signingKey()).address;
   }
 
   /** Resolves once the payload is stored. After a timeout the message stays queued. */
@@ -124,14 +120,14 @@ export class Client {
   /** Returns the newest stored messages of all senders, verified. A late arrival may enter a page that was read. */
   async history(topic: string, options: HistoryOptions = {}): Promise<HistoryPage> {
     this.#requireOpen();
-    return readHistory(this.relay, topic, options, this.owners);
+    return readHistory(this.relay, topic, options, this.owners, this.readerKey);
   }
 
   /** Opens the table of a topic with `keep_latest`; resolves once it is current. It closes with the client at the latest. */
   table(topic: string, options: TableOptions = {}): Promise<Table> {
     const { onWarning = logWarning } = this.options;
     return this.adopt(
-      (signal) => Table.open(this.relay, topic, { ...options, signal }, this.owners, onWarning),
+      (signal) => Table.open(this.relay, topic, { ...options, signal }, this.owners, this.readerKey, onWarning),
       options.signal,
     );
   }
@@ -139,7 +135,7 @@ export class Client {
   /** Returns the newest record of a key in a topic with `keep_latest`, verified. Throws `KeyErasedError` if it is erased. */
   async get(topic: string, key: string, options: TableOptions = {}): Promise<Message | undefined> {
     this.#requireOpen();
-    return lookUp(this.relay, topic, key, options, this.owners, this.options.onWarning ?? logWarning);
+    return lookUp(this.relay, topic, key, options, this.owners, this.readerKey, this.options.onWarning ?? logWarning);
   }
 
   /** Publishes the deletion of a key. */
@@ -156,7 +152,7 @@ export class Client {
   /** Opens a subscriber, which closes with the client at the latest. It has a position only with a `store` of its own. */
   subscribe(topic: string | ByPattern, options: SubscriberOptions = {}): Promise<Subscriber> {
     return this.adopt(
-      (signal) => Subscriber.open(this.relay, topic, { ...this.owned(options), signal }),
+      (signal) => Subscriber.open(this.relay, topic, { ...this.owned(options), signal }, this.readerKey),
       options.signal,
     );
   }
@@ -227,6 +223,11 @@ export class Client {
       entry.calls--;
       if (!entry.publisher && publishers.get(topic) === entry) publishers.delete(topic);
     }
+  }
+
+  async #signingKey(): Promise<SigningKey> {
+    const { key, store = this.#common.memory } = this.options;
+    return key ?? storedKey(store);
   }
 
   /** Closes idle publishers beyond the limit, those first that were used longest ago. */

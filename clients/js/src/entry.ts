@@ -3,6 +3,7 @@
 import type { Row } from "./blob/cell.js";
 import { packHead } from "./blob/pack.js";
 import { draftsOf, Packer, type PackRules, plainBlob } from "./blob/write.js";
+import { OVERHEAD_BYTES } from "./encryption/marker.js";
 import type { Verdict } from "./gateway.js";
 import type { Header } from "./header.js";
 import type { Slot } from "./proof.js";
@@ -16,8 +17,20 @@ export interface SignedBlob {
   readonly payload: Uint8Array;
 }
 
+/** A message as it is encrypted for one topic key. */
+export interface EncryptedBlob {
+  readonly publicKey: Uint8Array;
+  readonly payload: Uint8Array;
+  /** Of a pack. */
+  readonly rows?: readonly Row[];
+}
+
 export class Entry {
   header: Header | undefined;
+  /** At an encrypted topic, the blob that the application has given. `payload` is encrypted once it has been signed. */
+  clear: Uint8Array | undefined;
+  /** What its next header commits to at an encrypted topic. */
+  encrypted: EncryptedBlob | undefined;
   /** Times that this header was sent. */
   sendings = 0;
   /** When it or a message of its lane was first refused while another relay might have it. */
@@ -83,12 +96,20 @@ export function* entriesOf(records: readonly Queued[], packer: Packer, rules?: P
   }
 }
 
+/** Returns the rules for records that will be encrypted, and so grow and do not compress. */
+export function forEncryption(rules: PackRules): PackRules {
+  return { ...rules, compress: false, overheadBytes: OVERHEAD_BYTES };
+}
+
 /** Returns a pack that has no header as smaller packs or plain messages if need be, and any other message as it is. */
 export function cutAgain(entry: Entry, bytesMax: number): Entry[] {
   const head =
     (entry.mustUnpack || entry.payload.length > bytesMax) && !entry.outcome ? packHead(entry.payload) : undefined;
   if (!head || head.count < 2) return [entry];
-  const records = entry.parts.length ? entry.parts : draftsOf(entry.payload).map((draft) => new Queued(draft));
+  const records = entry.parts.length
+    ? entry.parts
+    : draftsOf(entry.clear ?? entry.payload).map((draft) => new Queued(draft));
   if (entry.mustUnpack) return records.map(plainEntry);
-  return [...entriesOf(records, new Packer(), { format: head.format, compress: !!head.body?.isCompressed, bytesMax })];
+  const rules = { format: head.format, compress: !!head.body?.isCompressed, bytesMax };
+  return [...entriesOf(records, new Packer(), entry.clear ? forEncryption(rules) : rules)];
 }

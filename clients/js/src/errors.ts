@@ -44,10 +44,35 @@ export class KeyOverwrittenError extends RemoteError {
   }
 }
 
-/** The policy of a topic's owner cannot be applied: it needs a provider. */
+/** The policy of a topic's owner cannot be applied: it needs a provider, or its keyring is missing or malformed. */
 export class PolicyError extends LuxRelayError {
   override readonly name = "PolicyError";
   readonly code = "bus.policy";
+}
+
+const DECRYPTION_FAILURES = {
+  no_owner: "the topic is encrypted, and this reader has not named its owner; give owners and a reader's signing key",
+  not_listed: "the topic is encrypted, and this signing key was never listed as a reader",
+  removed: "the topic is encrypted, and its owner has removed this signing key from the readers",
+  earlier: "the record was encrypted before this reader was added",
+  unknown_key: "the record belongs to a version of the owner's policy that no relay shows",
+  damaged: "the record is damaged, or was not encrypted for a key of the topic",
+};
+
+export type DecryptionReason = keyof typeof DECRYPTION_FAILURES;
+
+/** A record of an encrypted topic does not open for this reader. */
+export class DecryptionError extends LuxRelayError {
+  override readonly name = "DecryptionError";
+  readonly code: `decryption.${DecryptionReason}`;
+
+  constructor(
+    readonly reason: DecryptionReason,
+    topic?: string,
+  ) {
+    super((topic ? `${topic}: ` : "") + DECRYPTION_FAILURES[reason]);
+    this.code = `decryption.${reason}`;
+  }
 }
 
 /** The relay, or a proxy in front of it, refused a call. */

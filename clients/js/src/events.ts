@@ -1,6 +1,6 @@
 /** What a subscriber reports besides messages. */
 
-import { oneLine, type RemoteError } from "./errors.js";
+import { type DecryptionError, oneLine, type RemoteError } from "./errors.js";
 
 /** These sequences do not come in order. The subscriber keeps asking for those of the first three reasons. */
 export interface Gap {
@@ -41,7 +41,7 @@ export interface Withheld {
   readonly topic: string;
 }
 
-/** A message that is not delivered, because its topic's owner does not admit the sender. */
+/** A message that is not delivered, because its topic's owner does not admit the sender, or because it does not decrypt. */
 export interface Refused {
   readonly type: "refused";
   readonly topic: string;
@@ -51,6 +51,8 @@ export interface Refused {
   /** The sender's address. */
   readonly sender: string;
   readonly reason: string;
+  /** Set for a record that does not decrypt; its `reason` is `damaged` or `earlier`. */
+  readonly error?: DecryptionError;
 }
 
 export type SubscriberEvent =

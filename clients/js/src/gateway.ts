@@ -2,7 +2,7 @@
 
 import type { PackFormat } from "./blob/pack.js";
 import { readyToRead } from "./blob/read.js";
-import { randomHex, toHex } from "./bytes.js";
+import { fromHex, randomHex, toHex } from "./bytes.js";
 import { Congestion } from "./congestion.js";
 import { type ExceededBudget, RefusedError } from "./errors.js";
 import type { Gap } from "./events.js";
@@ -11,6 +11,7 @@ import { requireWithinLimits } from "./firms.js";
 import type { Http } from "./http.js";
 import { array, hex, integer, jsonOf, type JsonObject, object, rangesOf, string } from "./json.js";
 import { isName, NAME_BYTES_MAX, openPolicyHash, type Topic } from "./namespace.js";
+import { keyringIn } from "./owners/custom-data.js";
 import { probeRelay } from "./probe.js";
 import { minus, type Range } from "./ranges.js";
 import { checkPayload, firstOf, type MessageRecord, MESSAGES_TYPE, verifiedRecords } from "./records.js";
@@ -65,6 +66,8 @@ export interface TopicPolicy {
   readonly hash: string;
   /** The mode of one that declares the topic encrypted; empty if none does. */
   readonly encryption: string;
+  /** The keyring of the one in force, by the relay's word. */
+  readonly keyring?: Uint8Array | undefined;
   /** Whether senders may pack unasked, within the bursts of their rates. */
   readonly packs: boolean;
   /** Why they may not, or only in the first format. */
@@ -87,6 +90,11 @@ const OBSTACLE_CHARS_MAX = 300;
 /** A pack stays within the burst, and takes at most a second to earn. A value that is missing or 0 limits nothing. */
 function packRecordsMax(...rateAndBurst: unknown[]): number {
   return Math.min(...rateAndBurst.map(Number).filter((each) => each >= 1));
+}
+
+function keyringOf(policy: unknown): Uint8Array | undefined {
+  const { encryptionMode, customData = "" } = object(policy ?? {});
+  return encryptionMode === "e2ee_dm" ? keyringIn(fromHex(string(customData))) : undefined;
 }
 
 function policyRecordsMax(policy: unknown): number | undefined {
@@ -300,6 +308,7 @@ export class Gateway {
       return {
         hash: hex(array(value["policyHashes"])[0], 32),
         encryption: encryption.slice(0, 32),
+        keyring: keyringOf(array(value["policies"] ?? [])[0]),
         packs: value["packs"] === true || value["packsWithinBurst"] === true,
         packObstacle: string(value["packObstacle"] ?? "").slice(0, OBSTACLE_CHARS_MAX),
         packRecordsMax: policyRecordsMax(array(value["policies"] ?? [])[0]),

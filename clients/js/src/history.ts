@@ -1,8 +1,9 @@
 /** Pages of a topic's newest messages. A cursor is valid at every relay, so each request may go to another. */
 
 import { envelopeBytes } from "./blob/envelope.js";
-import { contentsOf, recordCount } from "./blob/read.js";
+import { type Content, contentsOf, recordCount } from "./blob/read.js";
 import type { Connection } from "./connection.js";
+import { Decryption, type ReaderKey, refusalOf } from "./encryption/reading.js";
 import { ArgumentError, isRelayError, logWarning, RefusedError, RemoteError } from "./errors.js";
 import { type Gap, logEvent, type Refused } from "./events.js";
 import { erasedOf, withAllRecords } from "./excerpt-check.js";
@@ -10,7 +11,7 @@ import { Failover, orNothing } from "./failover.js";
 import type { Gateway } from "./gateway.js";
 import { type Header, isUnverifiable } from "./header.js";
 import { HoleSearch } from "./history-holes.js";
-import { cursorAbove, cursorOf, Message } from "./message.js";
+import { cursorAbove, cursorOf, Message, recordCursor } from "./message.js";
 import { ABSENT_RELAY, OwnerCheck, type Owners } from "./owners/check.js";
 import { allOf, type MessageRecord } from "./records.js";
 import { Senders } from "./senders.js";
@@ -62,7 +63,7 @@ export interface HistoryPage {
    * `displaced`, sequences were signed twice and the relay has not kept all their messages.
    */
   readonly gaps: Gap[];
-  /** What is left out because the topic's owner does not admit its sender; only with `owners`. */
+  /** What is left out because the topic's owner does not admit its sender, or because it does not decrypt; only with `owners`. */
   readonly refused?: Refused[];
   /** The headers whose sequence was signed twice, if any. The other message is in the history too, perhaps on another page. */
   readonly contested?: Header[];
@@ -72,20 +73,22 @@ export async function readHistory(
   relay: Connection,
   topic: string,
   options: HistoryOptions,
-  owners?: Owners,
+  owners: Owners | undefined,
+  readerKey: ReaderKey,
 ): Promise<HistoryPage> {
   const { limit = 50, before = "g", key } = options;
   if (key !== undefined) envelopeBytes({ key });
   requireCount("limit", limit);
   let cursor = options.before === undefined ? undefined : relayCursor(before);
-  const messagesOf = ({ header, payload }: MessageRecord): Message[] =>
+  const askedFor = ({ header, payload }: MessageRecord): Content[] =>
     contentsOf(payload ?? [])
-      .map((content) => new Message(header, content, false, topic))
-      .filter((message) => !message.packed || message.cursor < before)
-      .filter((message) => key === undefined || message.key === key);
+      .filter(({ index }) => index === undefined || recordCursor(header, index) < before)
+      .filter((content) => key === undefined || content.options?.key === key);
   const stop = new AbortController();
   const relays = new Failover(relay, topic, stop.signal, "history");
-  const senders = new Senders(options.senders, owners && new OwnerCheck(relay, relays, owners));
+  const check = owners && new OwnerCheck(relay, relays, owners);
+  const senders = new Senders(options.senders, check);
+  const decryption = new Decryption(relay, relays, check, readerKey);
   const refusals = new Map<string, Refused>();
   const wanted = async (records: MessageRecord[]): Promise<MessageRecord[]> => {
     const [found, arrivedAt] = [[] as MessageRecord[], performance.now()];
@@ -135,7 +138,7 @@ export async function readHistory(
       page.unshift(...accepted);
       for (const record of records) {
         const isAccepted = accepted.includes(record);
-        const taken = !isAccepted ? 0 : record.payload ? messagesOf(record).length : 1;
+        const taken = !isAccepted ? 0 : record.payload ? askedFor(record).length : 1;
         total += taken;
         if (!isAccepted || key !== undefined) passed += (recordCount(record.payload ?? []) || 1) - taken;
       }
@@ -156,14 +159,18 @@ export async function readHistory(
       const [whole, isConfirmed] = await withAllRecords(relays, record);
       const { header } = record;
       const payload = whole.payload ?? (await payloadOf(relays, header));
-      const all = messagesOf({ ...record, payload });
+      const all = askedFor({ ...record, payload });
       const fitting = all.slice(messages.length + unavailable.length - limit);
-      trimmedAt = page.length || fitting.length < all.length ? (fitting[0]?.cursor ?? cursorOf(header)) : undefined;
+      trimmedAt = page.length || fitting.length < all.length ? recordCursor(header, fitting[0]?.index) : undefined;
       const erased = erasedOf(whole);
       if (erased) gaps.unshift(isConfirmed ? erased : { ...erased, reason: "unanswered", erased: false });
       if (erased && !isConfirmed) impairment ||= ERASURE_UNCONFIRMED;
       kept.unshift(record);
-      messages.push(...fitting.reverse());
+      for (const content of await decryption.open(record, fitting.reverse())) {
+        const message = new Message(header, content, false, topic);
+        if (content.failure) refusals.set(message.cursor, refusalOf(message, content.failure));
+        else messages.push(message);
+      }
       if (!payload) unavailable.unshift(header);
       if (record.contested) contested.unshift(header);
     }

@@ -6,6 +6,7 @@ export { connect, type Connection, type ConnectOptions } from "./connection.js";
 export type { TopicInfo } from "./directory.js";
 export {
   ArgumentError,
+  DecryptionError,
   type ExceededBudget,
   KeyErasedError,
   KeyOverwrittenError,

@@ -19,15 +19,18 @@ import { Packer, type PackRules, plainBlob } from "./blob/write.js";
 import { concat } from "./bytes.js";
 import { agreedOffsetMs, clocksAgree, LARGE_OFFSET_MS, STEP_MS } from "./clock.js";
 import { Congestion, WINDOW_MIN } from "./congestion.js";
-import { entriesOf, type Entry, plainEntry } from "./entry.js";
-import { NoTokenError, RefusedError, StoreError, UnreachableError } from "./errors.js";
+import { OVERHEAD_BYTES } from "./encryption/marker.js";
+import { LaneEncryption } from "./encryption/sending.js";
+import { entriesOf, type Entry, forEncryption, plainEntry } from "./entry.js";
+import { ArgumentError, NoTokenError, PolicyError, RefusedError, StoreError, UnreachableError } from "./errors.js";
 import { type Failover, isRelayError, type Move, orNothing, OTHERS_SHARE } from "./failover.js";
-import { type Gateway, type Head, type Limits, NO_POLICY, type Verdict } from "./gateway.js";
+import { type Gateway, type Head, type Limits, NO_POLICY, type TopicPolicy, type Verdict } from "./gateway.js";
 import { HeadClaims } from "./head-claims.js";
-import { signHeader } from "./header.js";
+import { PAYLOAD_BYTES_MAX, signHeader } from "./header.js";
 import type { SigningKey } from "./key.js";
 import { laneOf } from "./namespace.js";
 import { Code, isRelayTrouble, type LaneView, Outbox, type Sign, type Signed } from "./outbox.js";
+import { PolicyWatch } from "./owners/watch.js";
 import { probeRelay } from "./probe.js";
 import { isExcused } from "./proof.js";
 import type { Queued } from "./queued.js";
@@ -73,6 +76,8 @@ export interface LaneWriterOptions {
   readonly replicas: ReplicaOptions;
   /** Whether the application has said that it encrypts the payloads. */
   readonly encrypts: boolean;
+  /** The address of the topic's owner, if the application has named it. */
+  readonly owner: string | undefined;
   /** Undefined leaves it to the topic and to `activity`. */
   readonly pack: boolean | undefined;
   readonly activity: Activity;
@@ -111,6 +116,7 @@ export class LaneWriter {
   /** Why messages are not being stored. */
   trouble = "";
   readonly congestion: Congestion;
+  readonly encryption: LaneEncryption;
   readonly #relays: Failover;
   readonly #options: LaneWriterOptions;
   readonly #claims: HeadClaims;
@@ -163,7 +169,11 @@ export class LaneWriter {
     this.#options = options;
     this.congestion = Congestion.of(relays.current.http.connection);
     this.lane = laneOf(relays.namespace, options.key.publicField);
-    const sign: Sign = ({ payload: blob, rows }, seq, timestamp) => {
+    const { connection, topic } = relays.current.http;
+    const watch = options.owner ? new PolicyWatch(connection, relays, topic, options.owner, options.store) : undefined;
+    this.encryption = new LaneEncryption(watch, options.key.address);
+    const sign: Sign = (entry, seq, timestamp) => {
+      const { payload: blob, rows } = this.encryption.toSign(entry);
       const fields = { namespaceId: this.lane, seq, timestamp, policyHash: this.#policy.hash };
       const payload = signPack(
         blob,
@@ -289,10 +299,10 @@ export class LaneWriter {
     if (entries.length) this.outbox.take(spool.id, entries);
   }
 
-  /** Unasked, ciphertexts do not share a message. */
+  /** Unasked, the application's own ciphertexts do not share a message. */
   get #wantsPacks(): boolean {
     const { pack, activity, encrypts } = this.#options;
-    return pack ?? (activity.isBusy && !encrypts);
+    return pack ?? (activity.isBusy && (!encrypts || !!this.#policy.keyring));
   }
 
   /** How waiting records are packed; undefined if they are not. */
@@ -301,7 +311,9 @@ export class LaneWriter {
     if (!this.#wantsPacks || !(this.#options.pack ?? packs)) return undefined;
     const { sender, namespace } = this.#limits.packRecordsMax;
     const recordsMax = Math.min(sender, this.#policy.packRecordsMax ?? namespace);
-    return { format, compress: compress && format > 1 && CAN_COMPRESS, bytesMax: this.outbox.packBytesMax, recordsMax };
+    const bytesMax = this.outbox.packBytesMax;
+    const rules = { format, compress: compress && format > 1 && CAN_COMPRESS, bytesMax, recordsMax };
+    return this.#policy.keyring ? forEncryption(rules) : rules;
   }
 
   /** Warns, once, if the relay keeps records plain that would be packed. */
@@ -320,7 +332,8 @@ export class LaneWriter {
   /** Returns how long so many records may wait for more. A lone one leaves at once, and so does a full pack. */
   lingerMs(records: number, bytes: number): number {
     const rules = this.#packRules;
-    if (!rules || records < 2 || bytes >= this.#packer.fullBytes(rules)) return 0;
+    if (!rules || records < 2) return 0;
+    if (bytes + records * (rules.overheadBytes ?? 0) >= this.#packer.fullBytes(rules)) return 0;
     return this.#takenAt + PACE_MS - performance.now();
   }
 
@@ -336,11 +349,12 @@ export class LaneWriter {
     for (const entry of entriesOf(waiting, this.#packer, this.#packRules)) {
       const { outcome, payload } = entry;
       // Those that were refused in the queue need no request.
-      if (!outcome) bytes += this.#recordBytes + payload.length;
+      const size = payload.length + (this.#policy.keyring ? OVERHEAD_BYTES * entry.parts.length : 0);
+      if (!outcome) bytes += this.#recordBytes + size;
       if (batch[0] && (bytes > window || outcome !== batch[0].outcome)) break;
       batch.push(entry);
       // If a policy refuses this size, nothing must be stored above it.
-      const isLast = batch.length >= this.#window || bytes >= BATCH_BYTES || payload.length > this.outbox.largestStored;
+      const isLast = batch.length >= this.#window || bytes >= BATCH_BYTES || size > this.outbox.largestStored;
       if (isLast && !outcome) break;
     }
     this.#take(spool, batch);
@@ -351,8 +365,8 @@ export class LaneWriter {
     const windowMax = Math.max(this.#window, this.outbox.disputed.length);
     const { window } = this.#relays.current.http.state.uplink;
     let [count, bytes] = [0, 0];
-    for (const { payload } of queue.slice(0, Math.min(countMax, windowMax))) {
-      const own = this.#recordBytes + payload.length;
+    for (const { payload, encrypted } of queue.slice(0, Math.min(countMax, windowMax))) {
+      const own = this.#recordBytes + (encrypted?.payload ?? payload).length;
       if (count && bytes + own > window) break;
       [count, bytes] = [count + 1, bytes + own];
     }
@@ -492,7 +506,8 @@ export class LaneWriter {
     else if (checkPacks) await this.#readPolicy(gateway);
     // If the relay is gone, a question leaves no message in doubt.
     else if (gateway.http.state.probe.outdated) await probeRelay(gateway.http, true);
-    if (this.#policy.encryption && !this.#options.encrypts) return this.#refuseClearText().then(() => 0);
+    this.outbox.cut();
+    if (!(await this.#encrypt(gateway))) return 0;
     const { uplink, address } = gateway.http.state;
     // A balancer gives each request to any relay, whose milliseconds are then unknown.
     if (this.outbox.shared && address.isShared)
@@ -545,7 +560,9 @@ export class LaneWriter {
       const view = await this.#survey(gateway, unclear);
       const untimely = unclear.find(({ verdict }) => verdict?.code === Code.timestampInvalid);
       if (untimely && !clocksAgree(gateway.offsetMs, this.#offsetMs)) tryNextRelay(untimely.verdict?.reason);
-      this.outbox.review(unclear, view);
+      // The review may sign again, under the policy that has just been read.
+      if (!(await this.#encrypt(gateway))) return 0;
+      this.outbox.review(unclear, { ...view, policyHash: this.#policy.hash });
       this.#refuseOverBudget(unclear);
       await this.#settle();
     }
@@ -579,12 +596,25 @@ export class LaneWriter {
     if (before && this.#wasContested) await sleep(least + Math.random() * (most - least), this.#relays.signal);
   }
 
-  #refuseClearText(): Promise<void> {
-    const why = `the topic's policy declares it encrypted (${this.#policy.encryption}), and this client encrypts nothing`;
-    const advice = `encrypt the payloads and say so with new Client(relay, { encrypted: [topic] })`;
-    this.outbox.withhold(Code.policyViolation, `${why}; ${advice}`);
-    this.#surveyed = undefined; // the policy may change again
-    return this.#settle();
+  /** Makes the messages ready to be signed under a relay's policy; returns false if it has had to refuse some. */
+  async #encrypt(gateway: Gateway): Promise<boolean> {
+    const { encryption, outbox } = this;
+    try {
+      await encryption.follow(gateway.http.url, this.#policy, () => this.#readPolicy(gateway));
+      const mode = encryption.applicationsMode(this.#policy);
+      if (mode && !this.#options.encrypts) throw clearTextError(mode);
+      await encryption.prepare(outbox.entries);
+      const tooLarge = outbox.entries.filter(({ encrypted }) => (encrypted?.payload.length ?? 0) > PAYLOAD_BYTES_MAX);
+      if (!tooLarge.length) return true;
+      const what = `with the ${OVERHEAD_BYTES} bytes of its encryption, the payload exceeds 2 MiB`;
+      outbox.withhold(Code.blobTooLarge, new ArgumentError(what), tooLarge);
+    } catch (error) {
+      if (!(error instanceof PolicyError)) throw error;
+      outbox.withhold(Code.policyViolation, error);
+      this.#surveyed = undefined; // the policy may change again
+    }
+    await this.#settle();
+    return false;
   }
 
   /** Notes that a relay has stored a message, and moves there if it was only visited. */
@@ -692,9 +722,10 @@ export class LaneWriter {
     return { relay: gateway.http.url, head, policyHash: this.#policy.hash };
   }
 
-  async #readPolicy(gateway: Gateway): Promise<void> {
+  async #readPolicy(gateway: Gateway): Promise<TopicPolicy> {
     this.#policy = await gateway.policy();
     this.#policyAt = performance.now();
+    return this.#policy;
   }
 
   /** Saves before it reports, or the next publisher could send a message that was called refused. */
@@ -721,6 +752,12 @@ export class LaneWriter {
   #forgetTaken(): Queued[][] {
     return this.#spools.map((spool) => spool.removeUpTo(this.outbox.taken.get(spool.id) ?? 0));
   }
+}
+
+function clearTextError(mode: string): PolicyError {
+  const why = `the topic's policy declares it encrypted (${mode}), and this client encrypts nothing`;
+  const advice = `encrypt the payloads and say so with new Client(relay, { encrypted: [topic] })`;
+  return new PolicyError(`${why}; ${advice}`);
 }
 
 function unknownEnd(ready: number, needed: number): Error {

@@ -18,6 +18,19 @@ export function cursorAbove(cursor: string): string {
   return (BigInt(`0x${cursor}`) + 1n).toString(16).padStart(cursor.length, "0");
 }
 
+/** Returns the cursor of a message, or of the record with an index. */
+export function recordCursor(header: Header, index: number | undefined): string {
+  return cursorOf(header) + (index === undefined ? "" : hex16(index));
+}
+
+/** A table keeps a record that does not decrypt, since an older value must not take its place. */
+function hideContent(message: Message, failure: Error): void {
+  const get = (): never => {
+    throw failure;
+  };
+  Object.defineProperties(message, { payload: { get, enumerable: false }, attributes: { get, enumerable: false } });
+}
+
 const decoder = new TextDecoder("utf-8", { ignoreBOM: true });
 
 /** A message, or a record of a pack, whose signature, lane and payload have been verified. */
@@ -37,11 +50,13 @@ export class Message {
   readonly packed: boolean;
   /** Its place in that pack, from 0; otherwise 0. */
   readonly index: number;
+  /** Whether it has travelled encrypted; `payload` and `attributes` are its clear text. */
+  readonly encrypted: boolean;
   readonly #signed: Header;
 
   constructor(
     header: Header,
-    { payload, options, index }: Content,
+    { payload, options, index, encryptedFor, failure }: Content,
     /** Whether it comes after later messages of its lane. */
     readonly late: boolean,
     /** The name of the topic that it was signed for. */
@@ -55,7 +70,9 @@ export class Message {
     this.deleted = options?.deleted ?? false;
     this.packed = index !== undefined;
     this.index = index ?? 0;
+    this.encrypted = !!(encryptedFor ?? failure);
     this.#signed = header;
+    if (failure) hideContent(this, failure);
   }
 
   /** Acknowledges this one message of a subscriber with `ack: "explicit"`. */
@@ -80,6 +97,6 @@ export class Message {
 
   /** Its place in the topic's history: the `before` of a page of older messages. Cursors sort as text. */
   get cursor(): string {
-    return cursorOf(this.#signed) + (this.packed ? hex16(this.index) : "");
+    return recordCursor(this.#signed, this.packed ? this.index : undefined);
   }
 }

@@ -164,13 +164,14 @@ export class Outbox {
     }
   }
 
-  /** Ends all messages without offering them to a relay. */
-  withhold(code: number, reason: string): void {
-    for (const entry of this.entries.filter(({ outcome }) => !outcome)) {
+  /** Ends some messages, by default all, without offering them to a relay. */
+  withhold(code: number, cause: Error, entries = this.entries): void {
+    for (const entry of entries.filter(({ outcome }) => !outcome)) {
       const inDoubt = entry.holders.size > 0;
       if (inDoubt) this.usedSeq = Math.max(this.usedSeq, entry.header?.seq ?? 0);
       entry.outcome = inDoubt ? "unknown" : "refused";
-      entry.verdict = { stored: false, storedBy: [], accepted: false, code, reason, retryAfterMs: 0 };
+      entry.verdict = { stored: false, storedBy: [], accepted: false, code, reason: cause.message, retryAfterMs: 0 };
+      entry.cause = cause;
     }
   }
 
@@ -238,10 +239,14 @@ export class Outbox {
     this.#timestamp = Math.max(this.#timestamp, latestTimestamp);
   }
 
+  /** Cuts the packs that relays would refuse into smaller ones; call it before `batch`. */
+  cut(): void {
+    if (!this.entries.some(isSigned)) this.entries = this.entries.flatMap((each) => cutAgain(each, this.packBytesMax));
+  }
+
   /** Returns what to send next. Messages get sequences only when no earlier one is open. */
   batch(countMax: number, leadMs = 0): Signed[] {
     if (!this.entries.some(isSigned)) {
-      this.entries = this.entries.flatMap((entry) => cutAgain(entry, this.packBytesMax));
       let seq = 0;
       for (const entry of this.entries.slice(0, countMax)) {
         const keeps = entry.earlier.at(-1)?.header.seq === this.#resumeSeq;
@@ -330,14 +335,16 @@ export class Outbox {
   /** Returns what the next publisher of the lane has to know; `keepMs` is for how long after its last message. */
   save({ topic, lane }: Owner, keepMs: number): string {
     const open = this.entries.filter((entry) => !entry.outcome);
-    const pending = open.map(({ header, payload, holders }) => [
+    const pending = open.map(({ header, payload, holders, clear }) => [
       header ? toHex(header.bytes) : "",
       toHex(payload),
       holders.has(SOME_RELAY),
+      // The next publisher may have to encrypt it for another key.
+      ...(clear ? [toHex(clear)] : []),
     ]);
     // Never sent again, but kept until the application has them back.
-    const failed = this.entries.flatMap(({ outcome, payload, cause, verdict }) =>
-      outcome && outcome !== "stored" ? [[outcome, toHex(payload), cause?.message ?? verdict?.reason ?? ""]] : [],
+    const failed = this.entries.flatMap(({ outcome, payload, clear = payload, cause, verdict }) =>
+      outcome && outcome !== "stored" ? [[outcome, toHex(clear), cause?.message ?? verdict?.reason ?? ""]] : [],
     );
     const state = { usedSeq: this.usedSeq, timestamp: this.#timestamp, signedAheadMs: this.#offsetMs };
     const unsent = pending.length + failed.length > 0 && { topic };
@@ -356,8 +363,9 @@ export class Outbox {
       [entry.outcome, entry.cause] = [outcome === "refused" ? outcome : "unknown", new Error(string(reason))];
       this.entries.push(entry);
     }
-    for (const [header, payload, wasStored] of rows("pending")) {
+    for (const [header, payload, wasStored, clear] of rows("pending")) {
       const entry = new Entry(fromHex(string(payload)));
+      if (clear !== undefined) entry.clear = fromHex(string(clear));
       if (header) {
         entry.header = decodeHeader(fromHex(string(header)));
         entry.sendings = 1;

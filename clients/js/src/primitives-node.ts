@@ -1,6 +1,15 @@
 /** The primitives of `primitives.ts` from Node's OpenSSL. */
 
-import { createPrivateKey, createPublicKey, getHashes, hash, sign, verify } from "node:crypto";
+import {
+  createCipheriv,
+  createDecipheriv,
+  createPrivateKey,
+  createPublicKey,
+  getHashes,
+  hash,
+  sign,
+  verify,
+} from "node:crypto";
 
 import { sha3_256 as portableSha3, shake128 as portableShake } from "@noble/hashes/sha3.js";
 
@@ -51,4 +60,24 @@ export function solves(signature: Uint8Array, hash: Uint8Array, key: Uint8Array)
 /** Node's thread pool would take more CPU time in all. */
 export function solvesAsync(signature: Uint8Array, hash: Uint8Array, key: Uint8Array): Promise<boolean> {
   return Promise.resolve(solves(signature, hash, key));
+}
+
+const NONCE = new Uint8Array(12);
+const TAG_BYTES = 16;
+
+/** Node's WebCrypto would import each key, and pass each record to its thread pool. */
+export function gcmEncrypt(key: Uint8Array, associated: Uint8Array, text: Uint8Array): Promise<Uint8Array> {
+  const cipher = createCipheriv("aes-256-gcm", key, NONCE).setAAD(associated);
+  return Promise.resolve(Buffer.concat([cipher.update(text), cipher.final(), cipher.getAuthTag()]));
+}
+
+export function gcmDecrypt(key: Uint8Array, associated: Uint8Array, data: Uint8Array): Promise<Uint8Array | undefined> {
+  const decipher = createDecipheriv("aes-256-gcm", key, NONCE, { authTagLength: TAG_BYTES }).setAAD(associated);
+  try {
+    const text = decipher.setAuthTag(data.subarray(-TAG_BYTES)).update(data.subarray(0, -TAG_BYTES));
+    decipher.final();
+    return Promise.resolve(text);
+  } catch {
+    return Promise.resolve(undefined);
+  }
 }

@@ -66,3 +66,26 @@ export async function solvesAsync(signature: Uint8Array, hash: Uint8Array, key: 
     return solves(signature, hash, key);
   }
 }
+
+const gcm = (additionalData: Uint8Array): AesGcmParams => ({
+  name: "AES-GCM",
+  iv: new Uint8Array(12),
+  additionalData: additionalData as Bytes,
+});
+
+/** AES-256-GCM with a nonce of zeros, so a key must encrypt only once. The tag follows the ciphertext. */
+export async function gcmEncrypt(key: Uint8Array, associated: Uint8Array, text: Uint8Array): Promise<Uint8Array> {
+  const imported = await crypto.subtle.importKey("raw", key as Bytes, "AES-GCM", false, ["encrypt"]);
+  return new Uint8Array(await crypto.subtle.encrypt(gcm(associated), imported, text as Bytes));
+}
+
+/** Returns undefined unless the tag is right. */
+export async function gcmDecrypt(
+  key: Uint8Array,
+  associated: Uint8Array,
+  data: Uint8Array,
+): Promise<Uint8Array | undefined> {
+  const imported = await crypto.subtle.importKey("raw", key as Bytes, "AES-GCM", false, ["decrypt"]);
+  const text = await crypto.subtle.decrypt(gcm(associated), imported, data as Bytes).catch(() => undefined);
+  return text && new Uint8Array(text);
+}

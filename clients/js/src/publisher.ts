@@ -22,6 +22,7 @@ import { SigningKey } from "./key.js";
 import { LaneWriter, type LaneWriterOptions, REFUSED_PAUSE_MS } from "./lane-writer.js";
 import type { MessageOptions } from "./message-options.js";
 import { Orphans } from "./orphans.js";
+import type { Owners } from "./owners/check.js";
 import { prover } from "./proof-file.js";
 import { covers } from "./patterns.js";
 import { QueueLimit } from "./queue-limit.js";
@@ -56,6 +57,12 @@ export interface PublisherOptions {
   trustedRelays?: readonly string[];
   /** The topics or patterns whose payloads the application encrypts. To others that are declared encrypted, nothing is sent. */
   encrypted?: readonly string[];
+  /**
+   * The address of the owner of each of some topics. There, a message counts only if the newest version of the owner's
+   * signed policy admits its sender, or the owner's closure lists it; others are reported as `refused`. If that policy
+   * lists readers, messages are encrypted for them, and `key` decrypts those of a reader.
+   */
+  owners?: Owners | undefined;
   /** How long a call waits while no message is stored: 60 s, or five minutes while relays answer that they are busy. */
   waitMs?: number;
   /** The wall clock in Unix milliseconds. If it is wrong, the relay's time is used. */
@@ -80,8 +87,11 @@ export interface Receipt {
   readonly contentId: string;
   /** The peer ids of the relays that have signed for it; empty if one relay's word was enough. */
   readonly storedBy: readonly string[];
-  /** Returns a file for `luxrelay verify`, with the storage receipts. Give it the payload, or null to leave that out. */
-  proof(payload: Uint8Array | string | null): string;
+  /**
+   * Returns a file for `luxrelay verify`, with the storage receipts. Give it the payload, or null to leave that out.
+   * Of an encrypted message it has the ciphertext, and with `disclose` also the key that opens this message alone.
+   */
+  proof(payload: Uint8Array | string | null, options?: { disclose?: boolean }): string;
 }
 
 /** Messages by outcome; `pending` ones have none yet. */
@@ -173,6 +183,7 @@ export class Publisher {
         keyIsShared: !!options.key,
         replicas,
         encrypts,
+        owner: options.owners && Object.hasOwn(options.owners, topic) ? options.owners[topic] : undefined,
         pack: options.pack,
         activity,
         store,
@@ -249,7 +260,7 @@ export class Publisher {
       storage: entry.verdict?.storage,
     };
     // Not enumerable, so that a receipt can still be cloned and posted to another thread.
-    return Object.defineProperty(receipt, "proof", { value: prover(header, entry.payload, members) }) as Receipt;
+    return Object.defineProperty(receipt, "proof", { value: prover(header, entry, members) }) as Receipt;
   }
 
   /** Queues a payload, also in the store, and waits while the queue is full. Throws if an earlier one failed. */
@@ -262,6 +273,11 @@ export class Publisher {
       throw this.#error(`${describe(cause)}; ${STILL_QUEUED}`, 0, { cause });
     }
     if (!this.#hasRoom()) await this.#until(this.#hasRoom, STILL_QUEUED);
+  }
+
+  /** Returns whether the policy of the topic's named owner lists readers. */
+  isEncrypted(signal: AbortSignal): Promise<boolean> {
+    return this.#writer.encryption.isEncrypted(signal);
   }
 
   /** Resolves once every queued message is stored. */
@@ -518,7 +534,9 @@ export class Publisher {
     const fate = outcome === "refused" ? "was refused" : `may have been stored${doubt}`;
     const why = cause?.message ?? verdict?.reason ?? "";
     const error = this.#error(`${which} ${fate}: ${why}${remark}`, verdict?.code, cause && { cause });
-    const given = entries.flatMap<Draft>(({ parts, payload }) => (parts.length ? parts : draftsOf(payload)));
+    const given = entries.flatMap<Draft>(({ parts, payload, clear = payload }) =>
+      parts.length ? parts : draftsOf(clear),
+    );
     if (own) given.push(own);
     error.budget = verdict?.budget;
     error.payloads = given.map(({ payload }) => payload.slice());

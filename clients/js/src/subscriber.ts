@@ -10,6 +10,7 @@
 import { applyTo, PendingAcks } from "./acks.js";
 import { type Content, contentsOf } from "./blob/read.js";
 import type { Connection } from "./connection.js";
+import { Decryption, type ReaderKey, refusalOf } from "./encryption/reading.js";
 import { ArgumentError, requirePositive, StoreError } from "./errors.js";
 import { logEvent, type SubscriberEvent } from "./events.js";
 import { erasedOf } from "./excerpt-check.js";
@@ -67,6 +68,7 @@ export class Subscriber implements AsyncIterable<Message> {
   readonly #relays: Failover;
   readonly #position = new Position();
   readonly #senders: Senders;
+  readonly #decryption: Decryption;
   readonly #onEvent: (event: SubscriberEvent) => void;
   readonly #acks: PendingAcks | undefined;
   readonly #health = new Health(
@@ -76,6 +78,8 @@ export class Subscriber implements AsyncIterable<Message> {
   #stream: Stream | undefined;
   /** What is left of the first message of the inbox, the next one last. */
   #contents: Content[] | undefined;
+  /** Set while that message is being decrypted, which may outlast a `receive`; and until its failure is thrown. */
+  #decrypting: { error?: unknown } | undefined;
   /** The timestamp of the message that is being handled. */
   #inHandMs = Infinity;
   #saved: SavedPosition | undefined;
@@ -87,7 +91,12 @@ export class Subscriber implements AsyncIterable<Message> {
   #closed = false;
 
   /** Resolves once a relay has taken the subscription. It waits out an outage of a connection that has worked. */
-  static async open(relay: Connection, topic: string | ByPattern, options: SubscriberOptions): Promise<Subscriber> {
+  static async open(
+    relay: Connection,
+    topic: string | ByPattern,
+    options: SubscriberOptions,
+    key: ReaderKey,
+  ): Promise<Subscriber> {
     const { start = "earliest", refillMs = 5000, onEvent = logEvent } = options;
     requirePositive({ refillMs });
     const members = startMembers(start);
@@ -97,6 +106,7 @@ export class Subscriber implements AsyncIterable<Message> {
       relay,
       onEvent,
       options,
+      key,
     );
     try {
       await opening(subscriber.#stop, options.signal, async () => {
@@ -116,6 +126,7 @@ export class Subscriber implements AsyncIterable<Message> {
     relay: Connection,
     onEvent: (event: SubscriberEvent) => void,
     { senders, owners, store, ack = "next" }: SubscriberOptions,
+    key: ReaderKey,
   ) {
     if (!["next", "explicit"].includes(ack)) throw new ArgumentError('ack must be "next" or "explicit"');
     this.#acks = ack === "explicit" ? new PendingAcks(this.#position) : undefined;
@@ -124,7 +135,9 @@ export class Subscriber implements AsyncIterable<Message> {
     this.#relays.patient = true;
     this.topic = typeof topic === "string" ? topic : (topic.texts[0] ?? "");
     if (typeof topic === "string") warnOfWildcards(topic);
-    this.#senders = new Senders(senders, owners && new OwnerCheck(relay, this.#relays, owners, store));
+    const check = owners && new OwnerCheck(relay, this.#relays, owners, store);
+    this.#senders = new Senders(senders, check);
+    this.#decryption = new Decryption(relay, this.#relays, check, key);
     this.#onEvent = onEvent;
   }
 
@@ -222,12 +235,17 @@ export class Subscriber implements AsyncIterable<Message> {
         await this.#saveOrReport();
         continue;
       }
-      if (item) {
+      if (this.#decrypting && "error" in this.#decrypting) {
+        const { error } = this.#decrypting;
+        this.#decrypting = undefined; // the next call tries again, since the reader may have been added
+        throw this.#failure?.error ?? error;
+      }
+      if (item && !this.#decrypting) {
         const message = this.#deliver(item);
         if (message) return message;
         continue;
       }
-      if (this.#failure) throw this.#failure.error;
+      if (this.#failure && !this.#decrypting) throw this.#failure.error;
       const leftMs = deadline - performance.now();
       if (leftMs <= 0) break;
       await this.#inbox.changed.wait(Math.min(leftMs, saveInMs));
@@ -268,13 +286,28 @@ export class Subscriber implements AsyncIterable<Message> {
     return undefined;
   }
 
+  /** Returns the records of a message that the position has not passed, the next one last; undefined if it has to wait. */
+  #unpack(record: MessageRecord): Content[] | undefined {
+    const contents = contentsOf(record.payload ?? [], this.#position.openPacks.get(record.header.contentId)).reverse();
+    if (!this.#decryption.concerns(record, contents)) return contents;
+    this.#decrypting = {};
+    void this.#decryption
+      .open(record, contents)
+      .then(
+        (clear) => ([this.#contents, this.#decrypting] = [clear, undefined]),
+        (error: unknown) => (this.#decrypting = { error }),
+      )
+      .then(() => {
+        this.#inbox.changed.notify();
+      });
+    return undefined;
+  }
+
   /** Returns the next record of a signed message that the position has not passed. */
   #nextOf(record: MessageRecord): Message | undefined {
-    const { header, payload, late, topic } = record;
-    const contents = (this.#contents ??= contentsOf(
-      payload ?? [],
-      this.#position.openPacks.get(header.contentId),
-    ).reverse());
+    const { header, late, topic } = record;
+    const contents = (this.#contents ??= this.#unpack(record));
+    if (!contents) return undefined;
     const gap = contents.length < 2 && erasedOf(record);
     if (!contents.length) {
       this.#deliver({ type: "passed", record });
@@ -286,10 +319,16 @@ export class Subscriber implements AsyncIterable<Message> {
     const to = contents.at(-2)?.index ?? (gap ? (contents[0]?.index ?? 0) + 1 : Infinity);
     const mark = this.#acks?.give(record, to);
     if (!mark) this.#position.passTo(record, to);
-    const message = new Message(header, contents.pop() as Content, late, topic.name);
+    const content = contents.pop() as Content;
+    const message = new Message(header, content, late, topic.name);
     if (to === Infinity) {
       this.#inbox.shift();
       this.#contents = undefined;
+    }
+    if (content.failure) {
+      mark?.();
+      this.#onEvent(refusalOf(message, content.failure));
+      return undefined;
     }
     this.#inHandMs = header.timestamp;
     // Not enumerable, so that the message can still be cloned for a worker thread.

@@ -14,8 +14,12 @@ import { contentsOf } from "../dist/blob/read.js";
 import { blobOf, draftsOf } from "../dist/blob/write.js";
 import { fromHex, toHex } from "../dist/bytes.js";
 import { verifyEd25519, verifyEd25519Async } from "../dist/ed25519.js";
+import { encryptError } from "../dist/encryption/error-text.js";
+import { decodeKeyring, unlock } from "../dist/encryption/keyring.js";
+import { hpkeDecrypt } from "../dist/encryption/keys.js";
+import { opened, RecordDecryptor } from "../dist/encryption/records.js";
 import { decodeHeader, signHeader, verifyHeader } from "../dist/header.js";
-import { ArgumentError, RemoteError, SigningKey } from "../dist/index.js";
+import { ArgumentError, PolicyError, RemoteError, SigningKey } from "../dist/index.js";
 import { laneOf, topicNamespace } from "../dist/namespace.js";
 import { OwnerPolicy } from "../dist/owners/policy.js";
 import * as portable from "../dist/primitives.js";
@@ -294,4 +298,71 @@ test("pages and Node derive the same keys, signatures and hashes", () => {
     ].map(toHex),
   );
   assert.deepEqual(...results);
+});
+
+const encryption = casesOf("encryption");
+const signedRecord = ({ payload, cell }) => ({ payload: fromHex(payload), options: fieldsOf(fromHex(cell)) });
+const secretsOf = async ({ keyring, topic, readerSeed }) =>
+  unlock(decodeKeyring(fromHex(keyring)), fromHex(topic), new SigningKey(fromHex(readerSeed)));
+
+function outcomeOf(found) {
+  // Only the header, which these cases lack, tells an unknown key from a damaged record.
+  if (typeof found === "string") return { opens: false, reason: found === "unknown_key" ? "damaged" : found };
+  return { opens: true, payload: prefixed(found.payload), attributes: Object.entries(found.options.attributes) };
+}
+
+test("a reader opens the valid encrypted records, and gives the reason for each other", async () => {
+  const cases = encryption.filter(({ given }) => given.keyring && given.payload);
+  assert.ok(cases.length > 30);
+  for (const { name, given, expect } of cases) {
+    if (expect.reason === "keyring") {
+      await assert.rejects(secretsOf(given), PolicyError, name);
+      continue;
+    }
+    const decryptor = new RecordDecryptor(await secretsOf(given));
+    const [found] = await decryptor.decrypt(fromHex(given.sender), [signedRecord(given)]);
+    assert.deepEqual({ ...outcomeOf(found), dataKey: expect.dataKey }, { dataKey: undefined, ...expect }, name);
+  }
+});
+
+test("a data key opens its own record and no other", async () => {
+  const cases = encryption.filter(({ given, expect }) => given.dataKey ?? expect.dataKey);
+  assert.ok(cases.length > 10);
+  for (const {
+    name,
+    given,
+    expect: { dataKey = given.dataKey, ...expect },
+  } of cases) {
+    const context = Buffer.concat([fromHex(given.topic), fromHex(given.sender)]);
+    assert.deepEqual(outcomeOf(await opened(fromHex(dataKey), context, signedRecord(given))), expect, name);
+  }
+});
+
+test("a worker's error has the format of the vectors, and is cut between two letters to fit", async () => {
+  const textOf = async (given, error) => {
+    const data = Uint8Array.fromBase64(error.replace(/^encrypted:/, ""));
+    const key = (await secretsOf(given)).byId.get(toHex(data.subarray(0, 8)));
+    const info = Buffer.concat([Buffer.from("lux.error.v1"), fromHex(given.topic), fromHex(given.jobId)]);
+    const text = key && (await hpkeDecrypt(key, info, data.subarray(8)));
+    return text ? Buffer.from(text).toString() : null;
+  };
+  const cases = encryption.filter(({ given }) => given.error);
+  for (const { name, given, expect } of cases) assert.equal(await textOf(given, given.error), expect.text, name);
+
+  const [{ given }] = cases;
+  const { publicKey } = decodeKeyring(fromHex(given.keyring));
+  const error = await encryptError(publicKey, given.topic, given.jobId.slice(2), "é".repeat(200));
+  assert.ok(error.length <= 200);
+  assert.equal(await textOf(given, error), "é".repeat(42));
+});
+
+test("the AES-GCM of pages and that of Node agree", async () => {
+  const [key, associated, text] = [Buffer.alloc(32, 1), Buffer.from("bound"), Buffer.from("order 7")];
+  const data = await portable.gcmEncrypt(key, associated, text);
+  assert.equal(toHex(await native.gcmEncrypt(key, associated, text)), toHex(data));
+  for (const { gcmDecrypt } of [portable, native]) {
+    assert.equal(toHex(await gcmDecrypt(key, associated, data)), toHex(text));
+    assert.equal(await gcmDecrypt(key, Buffer.from("other"), data), undefined);
+    assert.equal(await gcmDecrypt(key, associated, data.subarray(0, 5)), undefined);
+  }
 });

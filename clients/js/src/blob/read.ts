@@ -2,6 +2,7 @@
 
 import { loadDecoder } from "#zstd";
 
+import type { DecryptionError } from "../errors.js";
 import type { MessageOptions } from "../message-options.js";
 import { fieldsOf, type Row } from "./cell.js";
 import { unwrap } from "./envelope.js";
@@ -15,6 +16,10 @@ export interface Content {
   readonly options?: MessageOptions | undefined;
   /** Its place, if it is in a pack. */
   readonly index?: number;
+  /** If it has been decrypted, the public key for which its sender had encrypted it. */
+  readonly encryptedFor?: Uint8Array | undefined;
+  /** Why it does not decrypt; the payload is then the one that was signed. */
+  readonly failure?: DecryptionError;
 }
 
 /** Resolves once a blob or an excerpt from a relay may be read. A page loads its decoder only when it needs one. */

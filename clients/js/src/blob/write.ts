@@ -32,6 +32,8 @@ export interface PackRules {
   readonly bytesMax: number;
   /** What the sender's and the topic's rates allow at once. */
   readonly recordsMax?: number;
+  /** What encryption will add to each record. */
+  readonly overheadBytes?: number;
 }
 
 /** The blob of the first `count` of some records. */
@@ -128,7 +130,7 @@ export class Packer {
     for (const draft of drafts) {
       const row = rules.format === 1 ? oldRow(draft) : draft;
       if (!row || draft.delayMs !== delayMs || !mayJoin(draft)) break;
-      dataBytes += row.payload.length + row.cell.length;
+      dataBytes += row.payload.length + row.cell.length + (rules.overheadBytes ?? 0);
       if (row.cell.length) columns = 2;
       const grown = dataBytes + NUMBER_BYTES * columns * (rows.length + 1);
       if (rows.length && grown > sizeMax) break;

@@ -5,9 +5,11 @@
  * waits for a relay that has not answered, within the allowance that `PolicyWatch` gives it.
  */
 
+import { contentsOf } from "../blob/read.js";
 import { toHex } from "../bytes.js";
 import type { Connection } from "../connection.js";
-import { ArgumentError, logWarning } from "../errors.js";
+import { isEncrypted } from "../encryption/marker.js";
+import { ArgumentError, DecryptionError, logWarning } from "../errors.js";
 import type { Refused } from "../events.js";
 import type { Failover } from "../failover.js";
 import { openPolicyHash, topicNamespace } from "../namespace.js";
@@ -31,6 +33,12 @@ export const ABSENT_RELAY = "a listed relay has not answered for the owner's pol
 function remember<T>(table: Map<string, T>, key: string, value: T): void {
   table.delete(key);
   if (table.set(key, value).size > REMEMBERED_MAX) table.delete(table.keys().next().value ?? "");
+}
+
+/** Honest relays admit only a header that names their policy, so the marker under the default one means nothing. */
+function isOfEncryptedTopic({ header, topic, payload = [] }: MessageRecord): boolean {
+  if (header.policyHash === openPolicyHash(topic.namespace)) return false;
+  return contentsOf(payload).some((each) => isEncrypted(each.payload));
 }
 
 /** Returns the owners by topic. A `Map`, or a key that matches no topic, would silently check nothing. */
@@ -75,6 +83,21 @@ export class OwnerCheck {
     await this.#watch(topic)?.refresh(since);
   }
 
+  /** The same, but an open reader outlasts an outage, and one that `waits` also that of a single relay. */
+  async askAgain(topic: string, since: number, waits: boolean): Promise<void> {
+    const watch = this.#watch(topic);
+    for (let failures = 0; watch; since = performance.now()) {
+      try {
+        await watch.refresh(since);
+        if (!waits || !watch.awaited) return;
+      } catch (error) {
+        if (!this.relays.opened || !mayPass(error)) throw error;
+        if (!failures++) logWarning(error as Error);
+      }
+      await this.relays.pause(RETRY_MS);
+    }
+  }
+
   /**
    * Learns all that the verdict needs on a message that had arrived by a time. An open reader outlasts an outage, and
    * one that `waits` also that of a single relay.
@@ -87,7 +110,7 @@ export class OwnerCheck {
       const absent = !lacksNode && waits && watch.awaited;
       const awaited = absent && !watch.policy.counts(record.header) && absent;
       const isDoubtful = !!awaited || (!lacksNode && this.#isDoubtful(watch, record, since));
-      if (watch.isFresh() && !isDoubtful && !lacksNode) return;
+      if (watch.isFresh() && !isDoubtful && !lacksNode) break;
       if (awaited && watch.beganAt >= since) {
         if (!failures++) logWarning(new Error(`${awaited.gateway.http.url}: ${ABSENT_RELAY}; a refusal waits`));
         await this.relays.pause(RETRY_PERIODS * this.relays.failoverMs);
@@ -105,6 +128,10 @@ export class OwnerCheck {
       // A slow relay gets at most half of the stream's time.
       const now = performance.now();
       if (isDoubtful) this.#quietUntil.set(watch, now + Math.max(QUIET_MS, now - began));
+    }
+    // A refusal would pass a record for good, or make a dead letter of it, only because relays hide the policy.
+    if (watch && !watch.policy.newest && !watch.policy.counts(record.header) && isOfEncryptedTopic(record)) {
+      throw new DecryptionError("unknown_key", watch.topic);
     }
   }
 

@@ -3,14 +3,17 @@
 import { sha3_256 } from "#primitives";
 
 import { toHex } from "../bytes.js";
+import { PolicyError } from "../errors.js";
 import type { Header } from "../header.js";
 import { addressOf, SCHEMES, verifySignature } from "../schemes.js";
+import { keyringIn } from "./custom-data.js";
 import { NodeCache } from "./lists.js";
 
 const [WALLET, RAW_KEY] = ["01", "80"];
 const [OPEN, ALLOWLIST, TOKEN_GATED] = [0, 1, 2];
 /** The `pqMode` that allows each signature scheme. */
 const PQ_MODES = [-1, 0, 0, 2, 2, 1];
+const ENCRYPTION_MODES = ["", "e2ee_dm", "e2ee_mls", "tfhe"];
 const PARTS_MAX = 256;
 const DOCUMENT_BYTES_MAX = 73_728;
 
@@ -32,6 +35,12 @@ export interface Version extends Signed {
   readonly writers: ReadonlySet<string>;
   readonly pqMode: number;
   readonly handsOver: boolean;
+  /** When it begins to count, in Unix milliseconds. */
+  readonly startMs: number;
+  /** The mode, if it declares the topic encrypted; otherwise empty. */
+  readonly encryption: string;
+  /** Set if it makes its topic an encrypted one. */
+  readonly keyring: Uint8Array | undefined;
   /** Of two versions, the one with the lower text counts. */
   readonly rank: string;
 }
@@ -91,13 +100,30 @@ export function decodeDocument(bytes: Uint8Array): Version | Closing | undefined
     const policyHash = toHex(sha3_256(bytes.subarray(offset, end)));
     const [version, owner, mode, writersEnd] = [number(2), identity(), number(1), number(4) + offset];
     const writers = mode === ALLOWLIST ? setOf(number(2), identity) : new Set([owner]);
-    offset = writersEnd + 19;
+    offset = writersEnd + 16;
+    const encryption = ENCRYPTION_MODES[number(1)] ?? "unknown";
+    take(2);
     const pqMode = number(1);
+    const keyring = encryption === "e2ee_dm" ? keyringIn(take(number(2))) : undefined;
     offset = end + 8;
     const [start, rest] = [toHex(take(8)), signed()];
     const handsOver = !identitiesOf(rest.signer).includes(owner);
     const rank = `${0x1ffff + 100_000 - version}${+!handsOver}${start}${toHex(rest.digest)}`;
-    return { ...rest, number: version, policyHash, owner, mode, writers, pqMode, handsOver, rank };
+    const startMs = parseInt(start, 16);
+    return {
+      ...rest,
+      number: version,
+      policyHash,
+      owner,
+      mode,
+      writers,
+      pqMode,
+      handsOver,
+      startMs,
+      encryption,
+      keyring,
+      rank,
+    };
   } catch {
     return undefined;
   }
@@ -116,11 +142,23 @@ export class OwnerPolicy {
     readonly newest?: Version,
     readonly closures: readonly Closing[] = [],
     readonly nodes = new NodeCache(),
+    /** Whether any version has had a keyring. */
+    readonly isEncrypted = false,
   ) {
     const identities = newest ? [newest.owner, ...newest.writers] : [];
     const hasName = identities.some((each) => !each.startsWith(WALLET) && !each.startsWith(RAW_KEY));
     const what = newest?.mode === TOKEN_GATED ? "a token gate" : hasName && "a name in place of a key or an address";
     this.obstacle = newest && what ? `version ${newest.number} of the policy has ${what}` : "";
+  }
+
+  /** That of the newest version. Throws `PolicyError` if that has dropped it, which honest relays refuse. */
+  get keyring(): Uint8Array | undefined {
+    const { newest } = this;
+    if (!newest || newest.keyring || !this.isEncrypted) return newest?.keyring;
+    const advice = "leave that relay out, or have the owner sign a later version with the keys";
+    throw new PolicyError(
+      `the topic is encrypted, but a relay shows a version ${newest.number} without keys; ${advice}`,
+    );
   }
 
   /** Returns it with the documents that count; itself if none is news. */
@@ -133,11 +171,17 @@ export class OwnerPolicy {
     for (let next; (next = versions.find((each) => found.#precedes(each) && found.#isSigned(each)));) {
       found = found.withNewest(next);
     }
+    if (
+      !found.isEncrypted &&
+      versions.some((each) => each.keyring && (this.#isSigned(each) || found.#isSigned(each)))
+    ) {
+      found = new OwnerPolicy(this.namespace, this.named, found.newest, found.closures, this.nodes, true);
+    }
     for (const part of inScope.filter((each): each is Closing => !("rank" in each))) {
-      const { newest, closures } = found;
+      const { newest, closures, isEncrypted } = found;
       const isNew = closures.length < PARTS_MAX && !closures.some(({ digest }) => toHex(digest) === toHex(part.digest));
       if (isNew && found.#isSigned(part))
-        found = new OwnerPolicy(this.namespace, this.named, newest, [...closures, part], this.nodes);
+        found = new OwnerPolicy(this.namespace, this.named, newest, [...closures, part], this.nodes, isEncrypted);
     }
     return found;
   }
@@ -152,7 +196,14 @@ export class OwnerPolicy {
   withNewest(version: Version): OwnerPolicy {
     if (this.newest && this.newest.rank <= version.rank) return this;
     const kept = this.closures.filter(({ signer }) => identitiesOf(signer).includes(version.owner));
-    return new OwnerPolicy(this.namespace, this.named, version, kept, this.nodes);
+    return new OwnerPolicy(
+      this.namespace,
+      this.named,
+      version,
+      kept,
+      this.nodes,
+      this.isEncrypted || !!version.keyring,
+    );
   }
 
   /** Returns whether all messages of a key count. */

@@ -145,9 +145,19 @@ export class PolicyWatch {
 
   /** Resolves after a round that began at a time or later, if `policy` is then fresh. */
   async refresh(since: number): Promise<void> {
-    while (this.beganAt < since || performance.now() >= this.#freshUntil) await this.#start();
+    await this.#await(since);
     const { obstacle } = this.policy;
     if (obstacle) throw new PolicyError(`${this.topic}: ${obstacle}, which a client cannot check`);
+  }
+
+  /** The same for a sender, which need not know who else may write. It also begins the next round early. */
+  keepFresh(since: number): Promise<void> {
+    this.isFresh();
+    return this.#await(since);
+  }
+
+  async #await(since: number): Promise<void> {
+    while (this.beganAt < since || performance.now() >= this.#freshUntil) await this.#start();
   }
 
   /** Gets a node of a retired key's list; throws `UnreachableError` if no relay gives it. */
@@ -201,7 +211,8 @@ export class PolicyWatch {
     const fault = faults.find(mayPass) ?? faults.find((each) => !isRelayError(each)) ?? faults[0];
     if (fault) throw fault;
     const { policy } = known;
-    const bytes = policy.newest?.bytes;
+    // A version that has dropped the keyring would make the next run take the topic for a plain one.
+    const bytes = policy.isEncrypted && !policy.newest?.keyring ? undefined : policy.newest?.bytes;
     if (store && bytes && bytes !== this.#saved) {
       // As with a position, a store that fails does not end the reading.
       const name = this.#nameFor(policy.named);

@@ -9,17 +9,21 @@ import { Subscriber, type SubscriberOptions } from "../subscriber.js";
 import { abortable, within } from "../wait.js";
 import { Job } from "./job.js";
 import { Member, type MemberOptions } from "./member.js";
-import { Replies } from "./replies.js";
+import { encryptedRepliesError, Replies } from "./replies.js";
+import { encryptReply, isUsable, newReplyKey } from "./reply-keys.js";
 import {
   decodeRequest,
   encodeReply,
   encodeRequest,
   type Reply,
+  replyBody,
   type ReplyContent,
+  replyKeyOf,
   type Request,
   RequestFailedError,
   type RequestOptions,
   RequestTimeoutError,
+  withReplyKey,
 } from "./requests.js";
 import { handleAll, type JobHandler, refuseGenerator, startWorker, type Worker, type WorkOptions } from "./worker.js";
 
@@ -59,7 +63,10 @@ export class Client extends PageClient {
     const { group, signal } = options as { group?: string; signal?: AbortSignal };
     if (group === undefined) return super.subscribe(topic, options);
     if (typeof topic !== "string") return Promise.reject(new ArgumentError("a group reads one topic, not a pattern"));
-    return this.adopt((signal) => Member.join(this.relay, topic, group, { ...this.owned(options), signal }), signal);
+    return this.adopt(
+      (signal) => Member.join(this.relay, topic, group, { ...this.owned(options), signal }, this.readerKey),
+      signal,
+    );
   }
 
   /**
@@ -69,7 +76,7 @@ export class Client extends PageClient {
   work(topic: string, handler: JobHandler, options: WorkOptions): Promise<Worker> {
     const warn: (error: Error) => void = this.options.onWarning ?? console.warn;
     return this.adopt(
-      (signal) => startWorker(this.relay, topic, handler, { ...this.owned(options), signal }, warn),
+      (signal) => startWorker(this.relay, topic, handler, { ...this.owned(options), signal }, this.readerKey, warn),
       options.signal,
     );
   }
@@ -80,16 +87,19 @@ export class Client extends PageClient {
     requirePositive({ timeoutMs });
     const responders = options.responders?.map((address) => address.toLowerCase().replace(/^0x/, ""));
     const id = randomHex(16);
-    const [request, hasEnvelope] = encodeRequest(id, Date.now() + timeoutMs, payload, options.attributes);
+    const deadlineMs = Date.now() + timeoutMs;
+    const [plain, hasEnvelope] = encodeRequest(id, deadlineMs, payload, options.attributes);
     const late = (): Error =>
       new RequestTimeoutError(
         `${topic}: no reply within ${timeoutMs} ms; it may have been handled. ` +
           `In a consortium, both firms must share ${replyTopic} too`,
       );
     return within(timeoutMs, new AbortController().signal, late, (signal) => {
-      const reply = this.withPublisher(topic, (publisher) => {
+      const reply = this.withPublisher(topic, async (publisher) => {
+        const key = (await publisher.isEncrypted(signal)) ? await newReplyKey(topic) : undefined;
+        const request = key ? withReplyKey(plain, key.publicKey) : plain;
         const replies = this.#repliesOf(replyTopic, publisher.sender);
-        return replies.call(id, { responders, hasEnvelope }, () => publisher.publish(request), signal);
+        return replies.call(id, { responders, hasEnvelope, key }, () => publisher.publish(request), signal);
       });
       return abortable(reply, signal);
     });
@@ -102,21 +112,26 @@ export class Client extends PageClient {
     const answer = async (message: Message, ackWaitMs: number): Promise<void> => {
       const request = decodeRequest(message);
       if (!request || request.deadlineMs < Date.now()) return; // nobody waits for a reply
+      const replyKey = replyKeyOf(message);
+      if (replyKey && !(await isUsable(replyKey))) return; // nobody could read a reply
       // As long as the caller waits, a slow handler keeps its request from the group's other responders.
       const progress = setInterval(() => {
         if (message instanceof Job && Date.now() < request.deadlineMs) message.inProgress();
         else clearInterval(progress);
       }, ackWaitMs / 3);
-      let reply;
+      let ok = true;
+      let body;
       try {
-        reply = encodeReply(request, true, await handler(request));
+        body = replyBody(request, await handler(request));
       } catch (error) {
         if (!(error instanceof RequestFailedError)) throw error;
-        reply = encodeReply(request, false, error.reason);
+        ok = false;
+        body = replyBody(request, error.reason);
       } finally {
         clearInterval(progress);
       }
-      await this.publish(replyTopic, reply);
+      if (replyKey) body = await encryptReply(replyKey, topic, await this.sender(), body);
+      await this.publish(replyTopic, encodeReply(request, ok, body));
     };
     const handle = async (message: Message, ackWaitMs: number): Promise<void> => {
       try {
@@ -131,11 +146,12 @@ export class Client extends PageClient {
     return this.adopt(async (signal) => {
       requirePositive({ concurrency });
       refuseGenerator(handler);
-      await this.withPublisher(replyTopic, () => Promise.resolve());
-      const { relay, owners } = this;
+      if (await this.withPublisher(replyTopic, (each) => each.isEncrypted(signal)))
+        throw encryptedRepliesError(replyTopic);
+      const { relay, owners, readerKey } = this;
       const source = await (group
-        ? Member.join(relay, topic, group, { maxInFlight: concurrency, owners, signal })
-        : Subscriber.open(relay, topic, { start: "latest", owners, signal }));
+        ? Member.join(relay, topic, group, { maxInFlight: concurrency, owners, signal }, readerKey)
+        : Subscriber.open(relay, topic, { start: "latest", owners, signal }, readerKey));
       const ackWaitMs = (): number => (source instanceof Member ? source.ackWaitMs : 0);
       return handleAll<Message>(source, concurrency, (message) => handle(message, ackWaitMs()), warn);
     });

@@ -1,9 +1,11 @@
 /** `Job`: a message of a group, which the application settles. */
 
 import type { Content } from "../blob/read.js";
+import { encryptError } from "../encryption/error-text.js";
 import { ArgumentError, describe } from "../errors.js";
 import type { Header } from "../header.js";
 import { Message } from "../message.js";
+import { topicNamespace } from "../namespace.js";
 
 export const DELAY_MS_MAX = 86_400_000;
 const ERROR_CHARS_MAX = 200;
@@ -26,6 +28,7 @@ export interface Holder {
 /** It comes again, to any member, unless it is acknowledged or rejected. Only the first `ack`, `nak` or `reject` counts. */
 export class Job extends Message {
   readonly #holder: Holder;
+  readonly #topicKey: Uint8Array | undefined;
   #settled: Promise<void> | undefined;
 
   constructor(
@@ -39,6 +42,7 @@ export class Job extends Message {
   ) {
     super(header, content, late, topic);
     this.#holder = holder;
+    this.#topicKey = content.encryptedFor;
   }
 
   /** Finishes it, also after its timeout; resolves when that is on the relay's disk. */
@@ -56,17 +60,24 @@ export class Job extends Message {
     if (!(delayMs >= 0 && delayMs <= DELAY_MS_MAX)) {
       return Promise.reject(new ArgumentError(`the delay must be from 0 to ${DELAY_MS_MAX} milliseconds`));
     }
-    return (this.#settled ??= this.#holder.settle(this, { delayMs: Math.ceil(delayMs), error: short(error) }));
+    return (this.#settled ??= this.#fail(Math.ceil(delayMs), short(error)));
   }
 
   /** Makes it a dead letter without further attempts. */
   reject(error: unknown = ""): Promise<void> {
-    return (this.#settled ??= this.#holder.settle(this, { delayMs: undefined, error: short(error) }));
+    return (this.#settled ??= this.#fail(undefined, short(error)));
   }
 
   /** Starts its timeout again. */
   inProgress(): void {
     this.#holder.progress(this);
+  }
+
+  /** An error often quotes the payload, so it is encrypted for those who can read that. */
+  async #fail(delayMs: number | undefined, text: string): Promise<void> {
+    const key = text && this.#topicKey;
+    const error = key ? await encryptError(key, topicNamespace(this.topic), this.header.contentId, text) : text;
+    return this.#holder.settle(this, { delayMs, error });
   }
 }
 

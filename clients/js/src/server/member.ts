@@ -19,7 +19,16 @@ import { type Content, contentsOf } from "../blob/read.js";
 import { randomHex } from "../bytes.js";
 import type { SocketStream } from "../socket-stream.js";
 import type { Connection } from "../connection.js";
-import { ArgumentError, logWarning, RefusedError, RemoteError, UnreachableError } from "../errors.js";
+import { Decryption, type ReaderKey, refusalOf } from "../encryption/reading.js";
+import {
+  ArgumentError,
+  DecryptionError,
+  logWarning,
+  PolicyError,
+  RefusedError,
+  RemoteError,
+  UnreachableError,
+} from "../errors.js";
 import { logEvent, type SubscriberEvent } from "../events.js";
 import { Failover, isRelayError, type Move, orNothing, whyLeft } from "../failover.js";
 import { parseFrame } from "../frames.js";
@@ -51,6 +60,10 @@ const UNSAVED_ACKS_MAX = 2048;
 const SAVE_MS = 60_000;
 /** Until a job comes again whose payload the relay could not give. */
 const PAYLOAD_PAUSE_MS = 1000;
+/** Until a job comes again that is from before this reader was added. Another member may have its key. */
+const EARLIER_PAUSE_MS = 10_000;
+/** By these words `luxrelay group retry --all` knows not to sign a dead letter. */
+const REFUSED = "refused by owners: ";
 /** How long a job waits for an application that is busy with others. */
 const HOLD_MS = 500;
 const NOT_SAVED = "no relay has saved the acknowledgement; the job may come again";
@@ -149,6 +162,9 @@ export class Member implements AsyncIterable<Job> {
   readonly #progress = new Set<string>();
   readonly #reports = new Reports((report) => this.#stream?.send({ type: "report", gaps: this.#gaps, ...report }));
   readonly #owners: OwnerCheck;
+  readonly #decryption: Decryption;
+  /** Why it cannot read the group's jobs. It stays connected, so that they go back without an attempt. */
+  #denial: Error | undefined;
   #prefetch: Prefetch | undefined;
   #failure: { error: unknown } | undefined;
   readonly #health = new Health(() => [this.#relays.current.http, "groups"]);
@@ -158,10 +174,16 @@ export class Member implements AsyncIterable<Job> {
   /** Whether a report has been unsaved for too long since then. */
   #gaveUp = false;
 
-  static async join(relay: Connection, topic: string, group: string, options: MemberOptions): Promise<Member> {
+  static async join(
+    relay: Connection,
+    topic: string,
+    group: string,
+    options: MemberOptions,
+    key: ReaderKey,
+  ): Promise<Member> {
     // Ignoring it would run the jobs of every key.
     if ((options as { senders?: unknown }).senders) throw new ArgumentError("a group cannot be limited to senders");
-    const member = new Member(relay, topic, group, options);
+    const member = new Member(relay, topic, group, options, key);
     return opening(member.#stop, options.signal, async () => {
       member.#run(Witnesses.of(relay)).catch((error: unknown) => {
         member.#failure = { error };
@@ -180,12 +202,14 @@ export class Member implements AsyncIterable<Job> {
     readonly topic: string,
     readonly group: string,
     { maxInFlight = 1, onEvent = logMemberEvent, ...options }: MemberOptions,
+    key: ReaderKey,
   ) {
     if (!Number.isInteger(maxInFlight) || maxInFlight < 1 || maxInFlight > WINDOW_MAX) {
       throw new ArgumentError(`maxInFlight must be from 1 to ${WINDOW_MAX}`);
     }
     this.#relays = new Failover(relay, topic, this.#stop.signal, "groups");
     this.#owners = new OwnerCheck(relay, this.#relays, options.owners);
+    this.#decryption = new Decryption(relay, this.#relays, this.#owners, key);
     warnOfWildcards(topic);
     this.#window = this.#inFlightMax = maxInFlight;
     this.#onEvent = onEvent;
@@ -207,6 +231,7 @@ export class Member implements AsyncIterable<Job> {
     const deadline = performance.now() + timeoutMs;
     if (!this.#queue.size) this.#window = Math.min(this.#inFlightMax + (this.#prefetch?.ahead ?? 0), 2 * this.#window);
     while (!this.#closed) {
+      if (this.#denial) throw this.#denial;
       const hasRoom = this.#held.size < this.#inFlightMax;
       if (hasRoom) this.#window = Math.max(this.#window, this.#held.size + 1);
       // Only now, so that a member which is stuck in a job is not given more.
@@ -239,7 +264,7 @@ export class Member implements AsyncIterable<Job> {
   async close(): Promise<void> {
     if (this.#closed) return;
     this.#closed = true;
-    if (!this.#failure) this.#health.fail(CLOSED); // a worker closes its failed member, and the cause must stay
+    if (!this.#failure && !this.#denial) this.#health.fail(CLOSED); // a worker closes its failed member, and the cause must stay
     this.#changed.notify();
     this.#pause();
     this.#release([...this.#held.keys()], 0);
@@ -324,7 +349,7 @@ export class Member implements AsyncIterable<Job> {
         if (typeof frame !== "string") {
           if (!this.#stream) throw new RemoteError(`${http.url}: the stream does not start with "joined"`);
           for await (const record of verifiedRecords(frame, topic, boundNetwork)) {
-            await this.#owners.settle(record, stream.arrivedAt);
+            await this.#owners.settle(record, stream.arrivedAt).catch(this.#deny);
             await this.#deliver(record, attempts, packs, gateway);
           }
           attempts.clear();
@@ -422,10 +447,9 @@ export class Member implements AsyncIterable<Job> {
     // The application still has the others from an earlier connection, and settles both deliveries.
     const ids = new Set(all.filter((id) => !this.#held.has(id)));
     if (!ids.size) return;
-    const refused = this.#owners.refusal(record);
+    const refused = !this.#denial && this.#owners.refusal(record);
     if (refused) {
-      // By these words `luxrelay group retry --all` knows not to sign it.
-      for (const id of ids) this.#unsent.set(id, { delayMs: undefined, error: `refused by owners: ${refused.reason}` });
+      for (const id of ids) this.#unsent.set(id, { delayMs: undefined, error: REFUSED + refused.reason });
       this.#sendFailures();
       this.#onEvent(refused);
       return;
@@ -444,21 +468,43 @@ export class Member implements AsyncIterable<Job> {
       return;
     }
     const source = record.payload ?? packs.kept(header) ?? (await this.#payload(header, gateway));
-    if (!source || this.#closed) {
+    let contents = source && (indexes ? packs.records(header, source, indexes) : [onlyContent(header, source)]);
+    if (contents && !this.#denial && this.#decryption.concerns(record, contents)) {
+      contents = await this.#decryption.open(record, contents).catch(this.#deny);
+    }
+    if (!contents || this.#closed || this.#denial) {
       this.#release([...ids], source ? 0 : PAYLOAD_PAUSE_MS);
       return;
     }
     const lastOfKey = new Map<string | undefined, Job>();
-    const repeats: Job[] = [];
-    for (const content of indexes ? packs.records(header, source, indexes) : [onlyContent(header, source)]) {
+    const leftOut: Job[] = [];
+    for (const content of contents) {
       const id = indexes ? recordId(header.contentId, content.index ?? 0) : header.contentId;
       const job = new Job(header, content, late, this.topic, attempts.get(id) ?? 1, this.#holder);
       const key = order === "key" ? job.key : order ? "all" : undefined;
-      if (ids.has(id)) this.#enqueue(job, lastOfKey.get(key));
-      else repeats.push(job);
+      if (ids.has(id) && !content.failure) this.#enqueue(job, lastOfKey.get(key));
+      else leftOut.push(job);
+      if (ids.has(id) && content.failure) this.#refuse(job, content.failure);
       if (key) lastOfKey.set(key, job);
     }
-    this.#giveBack(this.#queue.chainedAfter(repeats)); // they would wait in vain
+    this.#giveBack(this.#queue.chainedAfter(leftOut)); // they would wait in vain
+  }
+
+  /** Takes no more jobs if an error says that this member cannot read them; throws any other. */
+  readonly #deny = (error: unknown): undefined => {
+    if (!(error instanceof DecryptionError || error instanceof PolicyError)) throw error;
+    this.#denial = error;
+    this.#health.fail(error);
+    this.#pause();
+  };
+
+  /** Makes a dead letter of a job that no reader can decrypt, and gives back one that another reader can. */
+  #refuse(job: Job, error: DecryptionError): void {
+    const { contentId } = job.header;
+    if (error.reason === "damaged") this.#unsent.set(contentId, { delayMs: undefined, error: REFUSED + error.message });
+    else this.#release([contentId], EARLIER_PAUSE_MS);
+    this.#sendFailures();
+    this.#onEvent(refusalOf(job, error));
   }
 
   #enqueue(job: Job, earlier: Job | undefined): void {

@@ -3,6 +3,7 @@
 import { contentOf, contentsOf } from "../blob/read.js";
 import { toHex, utf8 } from "../bytes.js";
 import type { Connection } from "../connection.js";
+import { PolicyError } from "../errors.js";
 import { logEvent } from "../events.js";
 import { Failover } from "../failover.js";
 import { NAMED_MAX, parseFrame } from "../frames.js";
@@ -13,13 +14,21 @@ import type { Mark } from "../reader/actions.js";
 import { Message } from "../message.js";
 import { OwnerCheck, type Owners } from "../owners/check.js";
 import { Condition } from "../wait.js";
+import type { ReplyKey } from "./reply-keys.js";
 import { decodeReply, type Reply, replyPrefix, RequestFailedError } from "./requests.js";
 
 interface PendingCall {
   readonly responders: readonly string[] | undefined;
   /** The request has an envelope, so the reply may too. */
   readonly hasEnvelope: boolean;
+  /** Set if the request is encrypted, and so the reply must be. */
+  readonly key: ReplyKey | undefined;
   answer?: { ok: boolean; reply: Reply };
+}
+
+export function encryptedRepliesError(topic: string): PolicyError {
+  const advice = "choose another; the replies to encrypted requests are encrypted anyway";
+  return new PolicyError(`${topic}: the topic of the replies cannot have readers; ${advice}`);
 }
 
 export class Replies {
@@ -123,6 +132,7 @@ export class Replies {
           if (event?.type === "subscribed") this.#positions ??= new Map(event.lanes);
           if (event?.type === "live") {
             if (!this.#relays.opened) await this.#owners.open(topic.name);
+            if (this.#owners.policyOf(topic.name)?.isEncrypted) throw encryptedRepliesError(topic.name);
             this.#relays.opened = true;
             this.#relays.succeeded();
           }
@@ -131,7 +141,9 @@ export class Replies {
             await this.#owners.settle(record, stream.arrivedAt);
             const [{ header, payload, late }, refused] = [record, this.#owners.refusal(record)];
             if (refused) logEvent(refused);
-            else for (const each of contentsOf(payload ?? [])) this.#take(new Message(header, each, late, topic.name));
+            else
+              for (const each of contentsOf(payload ?? []))
+                await this.#take(new Message(header, each, late, topic.name));
           }
         }
         this.#changed.notify();
@@ -143,12 +155,15 @@ export class Replies {
   }
 
   /** The relay's filter only saves traffic; it is not trusted. */
-  #take(message: Message): void {
+  async #take(message: Message): Promise<void> {
     const found = decodeReply(message, this.caller);
     const call = found && this.#calls.get(found.id);
     if (!call || (call.responders && !call.responders.includes(message.sender))) return;
     const { header, late, topic } = message;
-    const content = call.hasEnvelope ? contentOf(found.body) : { payload: found.body };
+    // Anybody can see the id of an encrypted request, but only its readers see the key.
+    const body = call.key ? await call.key.decrypt(message.sender, found.body) : found.body;
+    if (!body) return;
+    const content = { ...(call.hasEnvelope ? contentOf(body) : { payload: body }), encryptedFor: call.key?.publicKey };
     call.answer ??= { ok: found.ok, reply: new Message(header, content, late, topic) };
     // While other calls wait, their replies may lie below this one and not be at this relay yet.
     const { namespaceId: lane, seq, timestamp } = header;

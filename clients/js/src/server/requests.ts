@@ -10,6 +10,8 @@ import { isMarked, unwrap } from "../blob/envelope.js";
 import { contentOf } from "../blob/read.js";
 import { blobOf } from "../blob/write.js";
 import { concat, utf8 } from "../bytes.js";
+import { KEY_BYTES } from "../encryption/keys.js";
+import { lineBytes, REQUEST_LINE } from "../encryption/marker.js";
 import { LuxRelayError } from "../errors.js";
 import type { Attributes } from "../message-options.js";
 import { Message } from "../message.js";
@@ -77,27 +79,41 @@ export function encodeRequest(
   return [concat(utf8(line), body), isMarked(body)];
 }
 
+/** Returns a request as an encrypted topic takes it: with the public key for its reply before the application's bytes. */
+export function withReplyKey(request: Uint8Array, publicKey: Uint8Array): Uint8Array {
+  const end = lineBytes(request);
+  return concat(request.subarray(0, end), publicKey, request.subarray(end));
+}
+
 export function decodeRequest(message: Message): Request | undefined {
-  const [[id = "", deadline] = [], body] = split(message, /^REQ1 ([0-9a-f]{32}) (\d{1,16})\n/) ?? [];
-  if (!body) return undefined;
-  const request = new Message(message.header, contentOf(body), message.late, message.topic);
-  return Object.assign(request, { id, deadlineMs: Number(deadline), acceptsAttributes: request.payload !== body });
+  const [[id = "", deadline] = [], rest] = split(message, REQUEST_LINE) ?? [];
+  if (!rest) return undefined;
+  const { header, late, topic, encrypted } = message;
+  const body = rest.subarray(encrypted ? KEY_BYTES : 0);
+  const request = new Message(header, contentOf(body), late, topic);
+  const acceptsAttributes = request.payload !== body;
+  return Object.assign(request, { id, deadlineMs: Number(deadline), acceptsAttributes, encrypted });
+}
+
+/** Returns what a request to an encrypted topic gives as the public key for its reply. */
+export function replyKeyOf(message: Message): Uint8Array | undefined {
+  return message.encrypted ? split(message, REQUEST_LINE)?.[1].subarray(0, KEY_BYTES) : undefined;
 }
 
 /** Returns how all replies to an address begin. */
 export const replyPrefix = (caller: string): string => `REP1 ${caller} `;
 
-export function encodeReply(
-  { sender, id, acceptsAttributes }: Request,
-  ok: boolean,
-  content: ReplyContent,
-): Uint8Array {
+/** Returns what follows the first line of a reply. */
+export function replyBody({ acceptsAttributes }: Request, content: ReplyContent): Uint8Array {
   const isPlain = typeof content === "string" || !("payload" in (Object(content) as object));
   const { payload, attributes } = isPlain
     ? { payload: content as Uint8Array | string }
     : (content as Exclude<ReplyContent, Uint8Array | string>);
   // Another caller would take an envelope for a part of the payload.
-  const body = acceptsAttributes ? blobOf(payload, { attributes }) : unwrap(blobOf(payload))[0];
+  return acceptsAttributes ? blobOf(payload, { attributes }) : unwrap(blobOf(payload))[0];
+}
+
+export function encodeReply({ sender, id }: Request, ok: boolean, body: Uint8Array): Uint8Array {
   return concat(utf8(`${replyPrefix(sender)}${id} ${ok ? "ok" : "error"}\n`), body);
 }
 

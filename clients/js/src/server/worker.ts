@@ -1,6 +1,7 @@
 /** Runs an application's handler on the jobs of a group, or on the requests of a service. */
 
 import type { Connection } from "../connection.js";
+import type { ReaderKey } from "../encryption/reading.js";
 import { ArgumentError, requirePositive } from "../errors.js";
 import { abortable, after } from "../wait.js";
 import { DELAY_MS_MAX, Job } from "./job.js";
@@ -80,6 +81,7 @@ export async function startWorker(
   topic: string,
   handler: JobHandler,
   { group, concurrency, timeoutMs = Infinity, retryDelaysMs = RETRY_DELAYS_MS, ...options }: WorkOptions,
+  key: ReaderKey,
   warn: (error: Error) => void,
 ): Promise<Worker> {
   requirePositive({ timeoutMs });
@@ -88,7 +90,7 @@ export async function startWorker(
     throw new ArgumentError(`retryDelaysMs must list delays from 0 to ${DELAY_MS_MAX} milliseconds`);
   }
   const maxInFlight = concurrency ?? 1;
-  const member = await Member.join(relay, topic, group, { ...options, maxInFlight });
+  const member = await Member.join(relay, topic, group, { ...options, maxInFlight }, key);
   const prefetch = new Prefetch();
   Member.prefetch(member, prefetch);
   const late = `the handler ran longer than ${timeoutMs / 1000} s`;

@@ -2,6 +2,7 @@
 
 import { envelopeBytes } from "../blob/envelope.js";
 import type { Connection } from "../connection.js";
+import type { ReaderKey } from "../encryption/reading.js";
 import { isRelayError, KeyErasedError, type RelayError } from "../errors.js";
 import type { Gateway } from "../gateway.js";
 import type { Message } from "../message.js";
@@ -18,11 +19,12 @@ export async function lookUp(
   key: string,
   { senders, signal }: TableOptions,
   owners: Owners | undefined,
+  readerKey: ReaderKey,
   warn: (error: Error) => void,
 ): Promise<Message | undefined> {
   envelopeBytes({ key, deleted: true });
   const stop = new AbortController();
-  const reader = new TableReader(relay, topic, senders, owners, stop.signal);
+  const reader = new TableReader(relay, topic, senders, owners, readerKey, stop.signal);
   const { relays, merge } = reader;
   const doubt = await opening(stop, signal, async () => {
     await reader.open();
@@ -34,7 +36,7 @@ export async function lookUp(
   }
   if (merge.isErased(key)) throw new KeyErasedError(`${topic}: the record key ${quoted(key)} is erased`);
   requireNotOverwritten(merge, topic, key);
-  return merge.values.get(key)?.message;
+  return merge.values.get(key)?.readable;
 }
 
 /** Returns why the value may be stale. */

@@ -5,6 +5,7 @@ import { rowsOf } from "../blob/pack.js";
 import { type Content, contentOf, recordOf } from "../blob/read.js";
 import { agreedOffsetMs } from "../clock.js";
 import type { Connection } from "../connection.js";
+import { Decryption, type ReaderKey } from "../encryption/reading.js";
 import { RemoteError } from "../errors.js";
 import { Failover } from "../failover.js";
 import { CLOCK_ERROR_MS_MAX, type Gateway } from "../gateway.js";
@@ -46,10 +47,22 @@ export class Value implements Version {
   constructor(
     readonly signed: Signed,
     readonly order: string,
-    private readonly content: Content,
+    public content: Content,
   ) {
     this.index = content.index ?? 0;
     this.deleted = !!content.options?.deleted;
+  }
+
+  /** Takes what `Decryption` has made of it. */
+  decrypted(content: Content): void {
+    this.content = content;
+    this.#message = undefined;
+  }
+
+  /** Its message; throws `DecryptionError` if that does not decrypt. */
+  get readable(): Message {
+    if (this.content.failure) throw this.content.failure;
+    return this.message;
   }
 
   get message(): Message {
@@ -80,6 +93,7 @@ export class TableReader {
   readonly isSelective: boolean;
   readonly #owners: OwnerCheck;
   readonly #senders: Senders;
+  readonly #decryption: Decryption;
   readonly #waiting = new Map<Gateway, Verified[]>();
   /** Relays mostly send the same entries, so recent ones are unpacked once. */
   readonly #cache = new Map<string, Verified>();
@@ -94,12 +108,14 @@ export class TableReader {
     readonly topic: string,
     senders: TableOptions["senders"],
     owners: Owners | undefined,
+    readerKey: ReaderKey,
     signal: AbortSignal,
   ) {
     this.relays = new Failover(relay, topic, signal, "history", Date.now);
     this.merge = new TableMerge(this.relays.namespace);
     this.#owners = new OwnerCheck(relay, this.relays, owners);
     this.#senders = new Senders(senders, this.#owners);
+    this.#decryption = new Decryption(relay, this.relays, this.#owners, readerKey);
     this.isSelective = !!(senders ?? this.#owners.policyOf(topic));
   }
 
@@ -127,6 +143,10 @@ export class TableReader {
     const entries = page.restart ? [] : [...(this.#waiting.get(gateway) ?? [])];
     for (const entry of page.entries) entries.push(await this.#verified(gateway, entry));
     for (const { signed } of entries) await this.#owners.settle(signed, arrivedAt, false);
+    const accepted = new Set(entries.filter(({ signed }) => this.#senders.accepts(signed)));
+    // Without a policy the ciphertext of all senders is an error, and not just unwanted.
+    const hasPolicy = !!this.#owners.policyOf(this.topic)?.newest;
+    for (const entry of hasPolicy ? accepted : entries) await this.#decrypt(entry);
 
     const relay = this.relays.all.indexOf(gateway);
     const latestMs = Date.now() + this.#offsetMs + CLOCK_ERROR_MS_MAX + AHEAD_MS;
@@ -138,7 +158,7 @@ export class TableReader {
     for (const entry of entries) {
       const { signed, records } = entry;
       if (signed.header.timestamp > latestMs) waiting.push(entry);
-      else if (this.#senders.accepts(signed)) hasGrown = merge.add(relay, records) || hasGrown;
+      else if (accepted.has(entry) && this.#senders.accepts(signed)) hasGrown = merge.add(relay, records) || hasGrown;
       else merge.addUnwanted(relay, records);
     }
     this.#waiting.set(gateway, waiting.slice(0, WAITING_MAX));
@@ -148,6 +168,17 @@ export class TableReader {
     }
     if (!page.more) merge.complete(relay);
     return hasGrown;
+  }
+
+  /** An entry may come again. Those of its records that have failed are then tried again, since the keys may have changed. */
+  async #decrypt({ signed, records }: Verified): Promise<void> {
+    const values = [...records.values()].filter(({ content }) => !content.encryptedFor);
+    const contents = await this.#decryption.open(
+      signed,
+      values.map(({ content }) => content),
+    );
+    for (const [index, content] of contents.entries())
+      if (content !== values[index]?.content) values[index]?.decrypted(content);
   }
 
   async #verified(gateway: Gateway, entry: PageEntry): Promise<Verified> {

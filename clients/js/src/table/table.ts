@@ -6,13 +6,14 @@
  */
 
 import type { Connection } from "../connection.js";
+import type { ReaderKey } from "../encryption/reading.js";
 import { ArgumentError, RemoteError } from "../errors.js";
 import type { Message } from "../message.js";
 import type { Owners } from "../owners/check.js";
 import { Condition, opening } from "../wait.js";
 import { doubtOf, doubtOfKeys, requireNotOverwritten, tellingFault } from "./faults.js";
 import { Feed } from "./feed.js";
-import { type TableOptions, TableReader } from "./reader.js";
+import { type TableOptions, TableReader, type Value } from "./reader.js";
 
 /** Once one relay is current, another that adds no key for so many timeouts is awaited no longer. */
 const IDLE_PERIODS = 3;
@@ -47,9 +48,10 @@ export class Table implements Iterable<[string, Message]> {
     topic: string,
     options: TableOptions,
     owners: Owners | undefined,
+    readerKey: ReaderKey,
     warn: (error: Error) => void,
   ): Promise<Table> {
-    const table = new Table(relay, topic, options, owners, warn);
+    const table = new Table(relay, topic, options, owners, readerKey, warn);
     await opening(table.#stop, options.signal, () => table.#load());
     return table;
   }
@@ -59,9 +61,10 @@ export class Table implements Iterable<[string, Message]> {
     readonly topic: string,
     { senders }: TableOptions,
     owners: Owners | undefined,
+    readerKey: ReaderKey,
     warn: (error: Error) => void,
   ) {
-    this.#reader = new TableReader(relay, topic, senders, owners, this.#stop.signal);
+    this.#reader = new TableReader(relay, topic, senders, owners, readerKey, this.#stop.signal);
     this.#feeds = this.#reader.relays.all.map((gateway) => new Feed(this.#reader, gateway));
     this.#warn = warn;
   }
@@ -82,15 +85,13 @@ export class Table implements Iterable<[string, Message]> {
     return this.#reader.merge.values.size;
   }
 
-  /** Returns a key's newest record. Throws `KeyOverwrittenError` if that is of an unwanted sender. */
+  /** Returns a key's newest record. Throws `KeyOverwrittenError` if that is of an unwanted sender, or `DecryptionError`. */
   get(key: string): Message | undefined {
-    const { merge } = this.#reader;
-    requireNotOverwritten(merge, this.topic, key);
-    return merge.values.get(key)?.message;
+    return this.#valueOf(key)?.readable;
   }
 
   has(key: string): boolean {
-    return !!this.get(key);
+    return !!this.#valueOf(key);
   }
 
   /** Returns whether an operator has erased a key's newest record. */
@@ -126,7 +127,7 @@ export class Table implements Iterable<[string, Message]> {
       for (const key of changed) {
         if (this.#stop.signal.aborted && !this.#failure) return;
         changed.delete(key);
-        yield { key, message: this.get(key), erased: this.isErased(key) };
+        yield { key, message: this.#valueOf(key)?.message, erased: this.isErased(key) };
       }
       if (this.#failure) throw this.#failure.error;
       await this.#news.wait(Infinity, this.#stop.signal);
@@ -138,6 +139,12 @@ export class Table implements Iterable<[string, Message]> {
     this.#closed = true;
     this.#stop.abort();
     return Promise.resolve();
+  }
+
+  #valueOf(key: string): Value | undefined {
+    const { merge } = this.#reader;
+    requireNotOverwritten(merge, this.topic, key);
+    return merge.values.get(key);
   }
 
   async #load(): Promise<void> {

@@ -1,0 +1,22 @@
+/** How an encrypted payload is recognised. It needs no cipher, so every page has it. */
+
+import { startsWith, utf8 } from "../bytes.js";
+
+export const MARKER = Uint8Array.of(0xff, ...utf8("luxenc1"));
+/** What encryption adds to a record. */
+export const OVERHEAD_BYTES = 148;
+export const REQUEST_LINE = /^REQ1 ([0-9a-f]{32}) (\d{1,16})\n/;
+const REQUEST = utf8("REQ1 ");
+const LINE_BYTES_MAX = 55;
+
+/** Returns the length of a request's first line, which stays readable for its group; 0 for any other payload. */
+export function lineBytes(payload: Uint8Array): number {
+  if (!startsWith(payload, REQUEST)) return 0;
+  return REQUEST_LINE.exec(String.fromCharCode(...payload.subarray(0, LINE_BYTES_MAX)))?.[0].length ?? 0;
+}
+
+/** Returns whether a payload begins as an encrypted one does. */
+export function isEncrypted(payload: Uint8Array): boolean {
+  const skipped = lineBytes(payload);
+  return startsWith(skipped ? payload.subarray(skipped) : payload, MARKER);
+}
