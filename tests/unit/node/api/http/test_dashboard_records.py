@@ -6,6 +6,9 @@ from dataclasses import replace
 import pytest
 
 from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
+from luxrelay.bus.encryption.error_text import encrypt_error
+from luxrelay.bus.encryption.keys import public_key_of
+from luxrelay.bus.encryption.records import RecordEncryptor
 from luxrelay.bus.records.announcement import ACCEPT_PARAMETER
 from luxrelay.bus.records.dead_letter import DeadLetter
 from luxrelay.bus.records.envelope import MessageEnvelope, unwrap, wrap
@@ -68,6 +71,21 @@ def test_a_dead_letter_shows_its_job(kept_bytes, is_cut):
     (record,) = shown(letter("billing", b"x" * 5_000).encode(), kept_bytes)
     assert (record["letter"]["group"], record["letter"]["cause"]) == ("billing", "no card")
     assert (set(record["text"]), record["bytes"], "isCut" in record) == ({"x"}, 5_000, is_cut)
+
+
+def test_ciphertext_is_marked_and_not_shown():
+    public_key, topic = public_key_of(bytes(range(32))), topic_namespace(ORDERS)
+    encrypt = RecordEncryptor(public_key, topic, bytes(20)).encrypt_blob
+    job = encrypt(wrap(b"order", MessageEnvelope(id="17")))
+    request = encrypt(b"REQ1 " + b"0" * 32 + b" 17\n")
+    error = encrypt_error(public_key, topic, bytes(32), "no card")
+    failed = replace(letter("billing", job), error=error).encode()
+
+    records = [shown(x)[0] for x in (job, request, b"REP1 a b ok\n" + encrypt(b""), failed)]
+
+    assert all(each["isEncrypted"] and not {"text", "hex"} & each.keys() for each in records)
+    assert records[0]["envelope"]["id"] == records[3]["envelope"]["id"] == "17"
+    assert records[3]["letter"]["cause"] == "an encrypted error"
 
 
 def test_a_forged_dead_letter_is_a_plain_payload():

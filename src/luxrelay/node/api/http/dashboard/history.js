@@ -85,6 +85,7 @@ const showHistory = oneAtATime("history-note", async (signal, before = "", more 
     if (!reached.unread.length) {
       const page = await get("dashboard/history", { ...opened, before: reached.cursor, limit: wanted ? SEARCH_PAGE_MESSAGES : PAGE_MESSAGES }, signal);
       [reached.cursor, impaired] = [page.nextCursor, impaired || Boolean(page.impaired?.history)];
+      at("encrypted").hidden = !page.isEncrypted;
       if (!before && !more) newest ??= page.messages[0]?.contentId ?? "";
       // The chosen job may be inside a pack.
       reached.unread = entriesOf(page).filter(({ cursor }) => !before || cursor.slice(0, marked.length) <= marked);
@@ -155,6 +156,7 @@ export function openTopic() {
   marked = /^[0-9a-f]{136}([0-9a-f]{4})?$/.test(values.get("at")) ? values.get("at") : "";
   at("topic").hidden = !opened;
   at("live").hidden = Boolean(opened);
+  at("encrypted").hidden = true;
   at("find").value = "";
   at("senders").open = false;
   senders.clear();

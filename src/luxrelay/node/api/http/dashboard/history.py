@@ -1,11 +1,15 @@
 """The route that gives the dashboard a page of a topic's history as decoded records."""
 
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final
 
 from luxrelay.base.parsing.wire import to_hex
+from luxrelay.bus.encryption.keyring import has_keyring
 from luxrelay.bus.model.history import HISTORY_LIMIT_DEFAULT, cursor_of
 from luxrelay.bus.records.pack import record_id
+from luxrelay.errors import GatewayError
 from luxrelay.node.api.http.dashboard.records import (
     LETTER_CHARS_MAX,
     ShownRecord,
@@ -31,7 +35,7 @@ _RECORD_BYTES: Final = 256
 def history_route(relay: Relay, bound_network: str) -> Route:
     """Return the route; tokens and limits apply as they do to ``/v1/history``."""
 
-    def encode(found: HistoryAnswer, fitness: Fitness) -> Response:
+    def encode(found: HistoryAnswer, fitness: Fitness, *, is_encrypted: bool) -> Response:
         messages, cursor, size_bytes = [], found.page.next_cursor.hex(), 0
         for message in found.page.messages:
             records = list(
@@ -42,13 +46,19 @@ def history_route(relay: Relay, bound_network: str) -> Route:
             if size_bytes > PAGE_BYTES_MAX and message is not found.page.messages[-1]:
                 cursor = cursor_of(message.header)
                 break
-        return as_json({"messages": messages, "nextCursor": cursor, **fitness.impaired_json()})
+        page = {"messages": messages, "nextCursor": cursor, "isEncrypted": is_encrypted}
+        return as_json({**page, **fitness.impaired_json()})
 
     async def answer(request: HttpRequest) -> Response:
         values = request.values
         limit = values["limit"] or HISTORY_LIMIT_DEFAULT
         queries = relay.queries(request.caller)
-        return await queries.history(topic_of_query(values), limit, values["before"] or b"", encode)
+        topic = topic_of_query(values)
+        is_encrypted = False
+        with suppress(GatewayError):  # the history says whether a topic may be read
+            is_encrypted = any(map(has_keyring, queries.policy(topic).policies))
+        encode_page = partial(encode, is_encrypted=is_encrypted)
+        return await queries.history(topic, limit, values["before"] or b"", encode_page)
 
     content = {"application/json": {"type": "object"}}
     return Route(

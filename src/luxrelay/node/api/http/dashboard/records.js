@@ -54,7 +54,8 @@ export function labelNodes({ letter, envelope }) {
   return [letter && make("p", "label letter", make("span"), visible(letterText(letter))), parts.length && make("p", "envelope mono", ...parts)].filter(Boolean);
 }
 
-function absence({ text, bytes, isCut, isErased }) {
+function absence({ text, bytes, isCut, isErased, isEncrypted }) {
+  if (isEncrypted) return `Encrypted, ${size(bytes)}.`;
   if (isCut) return `A pack of ${size(bytes)}; its topic has its records.`;
   if (isErased) return "This record was erased.";
   return text === undefined ? `The payload of ${size(bytes)} has not reached this relay.` : "(empty)";

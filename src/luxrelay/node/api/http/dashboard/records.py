@@ -13,6 +13,8 @@ from typing import Any, Final, NamedTuple
 
 from luxrelay.base.parsing.wire import to_hex
 from luxrelay.bus import MsgHeader
+from luxrelay.bus.encryption.error_text import ENCRYPTED_ERROR
+from luxrelay.bus.encryption.records import is_encrypted
 from luxrelay.bus.records.dead_letter import DeadLetter, letter_of_line
 from luxrelay.bus.records.envelope import MessageEnvelope, unwrap
 from luxrelay.bus.records.excerpt import Excerpt
@@ -107,9 +109,9 @@ def _failed_jobs(
         letter = DeadLetter.decode(payload, bound_network, unproven=True)
     except ClientRemoteError:
         return []
-    if letter.payload is None:
+    if letter.payload is None and not letter.encrypted:
         return [ShownRecord(None, letter.header.blob_len, letter=letter)]
-    blob = letter.envelope + letter.payload
+    blob = letter.ciphertext or letter.envelope + (letter.payload or b"")
     rows = None if in_pack else rows_of(blob)
     jobs = map(unwrap, map(plain_blob, rows) if rows else [blob])
     return [ShownRecord(job, len(job), envelope, letter=letter) for envelope, job in jobs]
@@ -118,7 +120,7 @@ def _failed_jobs(
 def record_json(
     record: ShownRecord, *, bytes_max: int | None = None, attributes_max: int | None = None
 ) -> dict[str, Any]:
-    """Return a record with its payload as ``text`` or as ``hex``, if the relay has it.
+    """Return a record with its payload as ``text`` or as ``hex``, if the relay can read it.
 
     Args:
         record: The record.
@@ -126,7 +128,9 @@ def record_json(
         attributes_max: Leaves out further attributes.
     """
     shown: dict[str, Any] = {"bytes": record.size_bytes}
-    if record.payload is not None:
+    if record.payload is not None and _is_ciphertext(record.payload):
+        shown["isEncrypted"] = True
+    elif record.payload is not None:
         start = record.payload[:bytes_max]
         is_cut = len(start) < record.size_bytes
         text = _text_of(start, is_cut=is_cut)
@@ -140,13 +144,19 @@ def record_json(
     if record.envelope:
         shown["envelope"] = _envelope_json(record.envelope, bytes_max, attributes_max)
     if letter := record.letter:
+        error = "an encrypted error" if letter.error.startswith(ENCRYPTED_ERROR) else letter.error
         shown["letter"] = {
             "group": letter.group[:LETTER_CHARS_MAX],
             "attempts": letter.attempts,
-            "cause": (letter.error or letter.reason)[:LETTER_CHARS_MAX],
+            "cause": (error or letter.reason)[:LETTER_CHARS_MAX],
             "contentId": to_hex(letter.header.content_id),
         }
     return shown
+
+
+def _is_ciphertext(payload: bytes) -> bool:
+    call = _CALL_LINE.match(payload)
+    return is_encrypted(payload[call.end() :] if call else payload)
 
 
 def _text_of(start: bytes, *, is_cut: bool) -> str | None:
