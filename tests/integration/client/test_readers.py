@@ -73,7 +73,7 @@ class Firms:
 
     def client(self, name, topic=None, **options):
         owners = {topic: self.owner} if topic else None
-        return Client(self.relay, key=self.keys[name], owners=owners, **options)
+        return Client(self.relay, key=self.keys[name], **{"owners": owners, **options})
 
     def policy(self, topic):
         with self.relay.client() as client:
@@ -198,12 +198,14 @@ def test_a_record_that_outgrows_the_limit_is_refused_alone_and_given_back(firms,
         assert shop.publish(orders, NAME).seq == 1
 
 
-@pytest.mark.parametrize(("is_named", "reason"), [(True, "not_listed"), (False, "no_owner")])
-def test_who_is_no_reader_gets_an_error_and_fails_no_job(firms, orders, is_named, reason):
+@pytest.mark.parametrize("reason", ["not_listed", "no_owner", "unknown_key"])
+def test_who_is_no_reader_gets_an_error_and_fails_no_job(firms, orders, reason):
     with firms.client("shop", orders) as shop:
         shop.publish(orders, NAME, key="o-1")
     group = Group("billing", max_attempts=1)
-    with firms.client("insurer", orders if is_named else None) as insurer:
+    # No relay has a policy of a mistyped owner.
+    mistyped = {"owners": {orders: "12" * 20}} if reason == "unknown_key" else {}
+    with firms.client("insurer", orders if reason == "not_listed" else None, **mistyped) as insurer:
         ways = (
             lambda: insurer.subscribe(orders).receive(PATIENCE_S),
             lambda: insurer.history(orders),

@@ -351,7 +351,13 @@ class GroupMember(Activity):
         if not isinstance(job, JobDelivered):
             return False
         message = self._topics.checked(job.message)
-        await self._owners.settle([message], arrived_at)
+        try:
+            await self._owners.settle([message], arrived_at)
+        except DecryptionError as error:
+            self._denial = error
+            self.holdings.pause()
+            self._reports.releases |= dict.fromkeys(map(id_of, Lease(job, arrived_at).jobs()), 0)
+            return True
         if (refused := self._owners.refusal(message)) is None:
             return False
         if len(self._reports.failures) > _QUEUED_MAX:

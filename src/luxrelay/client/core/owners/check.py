@@ -6,6 +6,8 @@ serves all messages that had arrived when it began. It also serves, for a moment
 not be the first of a new version: they name a policy that is known, or that their sender was
 refused with. So a flood costs about a round a second, and leaves the stream most of its time.
 A refusal also waits for a relay that has not answered, as long as the `PolicyWatch` awaits it.
+Ciphertext is never refused for want of a policy: the reader would pass it for good, or make a dead
+letter of it, only because relays hide that policy. `settle` raises `DecryptionError` instead.
 """
 
 import math
@@ -17,10 +19,11 @@ from typing import TYPE_CHECKING, Any, Final
 from luxrelay.bus import Code, NamespaceId, lane
 from luxrelay.bus.model.events import Refused
 from luxrelay.bus.policy import default_policy_hash
+from luxrelay.client.core.message import MessageSource, content_of
 from luxrelay.client.core.owners.watch import PolicyWatch, SavedPolicies
 from luxrelay.client.core.relay_choice import FAULTS, may_retry
 from luxrelay.client.values import Event, Message
-from luxrelay.errors import ClientUnreachableError, PolicyError
+from luxrelay.errors import ClientUnreachableError, DecryptionError, PolicyError
 
 if TYPE_CHECKING:
     from luxrelay.client.core.client import ClientCore
@@ -38,6 +41,17 @@ def _remember[Key, Value](table: OrderedDict[Key, Value], key: Key, value: Value
     table.move_to_end(key)
     if len(table) > REMEMBERED_MAX:
         table.popitem(last=False)
+
+
+def _lacks_policy(watch: PolicyWatch, message: Message) -> bool:
+    """Return whether a message is of an encrypted topic, and refused only for want of a policy."""
+    header = message.header
+    if watch.policy.newest is not None or watch.policy.counts(header):
+        return False
+    if header.policy_hash == default_policy_hash(message.parent):  # there the marker means nothing
+        return False
+    has_content = message.payload is not None or bool(message.excerpt)
+    return has_content and MessageSource(header, content_of(message), watch.name, "").has_marker
 
 
 class OwnerCheck:
@@ -90,7 +104,7 @@ class OwnerCheck:
             return False
         if not watch.is_fresh() or watch.policy.obstacle or self._is_unsaved(watch):
             return True
-        if watch.policy.needed_node(message.header):
+        if watch.policy.needed_node(message.header) or _lacks_policy(watch, message):
             return True
         return bool(self._awaited(watch, message)) or self._is_doubtful(watch, message, since)
 
@@ -125,6 +139,10 @@ class OwnerCheck:
                 self._core.report_outage(ClientUnreachableError(what, where=place))
                 await self._runtime.sleep(_RETRY_PERIODS * self._core.failover_s)
             since = self._runtime.now()
+        elif _lacks_policy(watch, message):
+            await self._refresh(watch, since)
+            if _lacks_policy(watch, message) and not self._awaited(watch, message):
+                raise DecryptionError.of("unknown_key", watch.name)
         began = self._runtime.now()
         is_doubtful = bool(place) or self._is_doubtful(watch, message, since)
         await self._refresh(watch, since if is_doubtful else -math.inf)
