@@ -6,6 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from luxrelay.bus.policies.policy_json import policy_to_json
+
 from .forwarder import Item, Json, Lie, Record
 
 _HELD = 1
@@ -262,6 +264,17 @@ class Policy(Aimed, name="policy"):
 
     def part(self, value):
         return value | {"documents": self.value} if "documents" in value else value
+
+
+class OtherKeyring(Aimed, name="keyring"):
+    """Its value is the documents, and the policy that is said to be in force."""
+
+    def part(self, value):
+        documents, policy = self.value
+        if "policyHashes" in value:
+            stated = {"policyHashes": [f"0x{policy.policy_hash.hex()}"], "versions": []}
+            return value | stated | {"policies": [policy_to_json(policy)]}
+        return value | {"documents": documents} if "documents" in value else value
 
 
 class NoPolicy(Aimed, name="no-policy"):

@@ -16,9 +16,10 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from itertools import count
 from pathlib import Path
+from urllib.error import HTTPError
 
 from clusters import Cluster
 from forked import run_command
@@ -26,8 +27,11 @@ from tests.history.relays import wait_for
 
 from luxrelay import LaneSigner, RelayClient, SigningKey
 from luxrelay.bus import SignatureScheme, lane, sender_address, topic_namespace
+from luxrelay.bus.encryption.keyring import Keyring
+from luxrelay.bus.encryption.keys import key_id, public_key_of
+from luxrelay.bus.encryption.records import RecordDecryptor, RecordEncryptor, named_key
 from luxrelay.bus.policies.signed_policy import SignedPolicy
-from luxrelay.bus.policy import Identity, IdentityType, NamespacePolicy, WritersMode
+from luxrelay.bus.policy import Identity, IdentityType, NamespacePolicy, WritersMode, default_policy
 from luxrelay.client import Outgoing, Query
 
 from .forwarder import Forwarder, Json, Lie, Record
@@ -55,6 +59,22 @@ _WEB = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 _NUMBERS = count(1)
 _OWNED = range(10**6, 10**6 + len(PROGRAMS) * sum("owner" in x.options for x in all_cases()))
 """The numbers of the topics whose owner is o. Version 1 lists a, b and z, version 2 a and b."""
+_ENCRYPTED = range(
+    _OWNED.stop, _OWNED.stop + len(PROGRAMS) * sum("readers" in x.options for x in all_cases())
+)
+"""The same for topics whose writers are also their readers. Each version adds a topic key."""
+_TOPIC_SECRETS = [bytes([number]) * 32 for number in (1, 2, 3)]
+_PRESENT_KEY = public_key_of(_TOPIC_SECRETS[1])
+
+
+def _is_encrypted(topic: str) -> bool:
+    return int(topic.split("/")[2]) in _ENCRYPTED
+
+
+@cache
+def _keyring(topic: str, number: int, readers: str) -> Keyring:
+    listed = {_KEYS[each].public_field: 0 for each in f"o{readers}"}
+    return Keyring.make(topic_namespace(topic), _TOPIC_SECRETS[:number], listed)
 
 
 def _version(topic: str, network: str, number: int, writers: str, by: str = "o") -> SignedPolicy:
@@ -64,6 +84,8 @@ def _version(topic: str, network: str, number: int, writers: str, by: str = "o")
         "writers": tuple(sorted(map(keys.get, writers))),
     }
     policy = NamespacePolicy(owner=keys[by], version=number, **listed)
+    if _is_encrypted(topic):
+        policy = _keyring(topic, number, writers).put_into(policy)
     scope = {"network": network, "namespace_id": topic_namespace(topic)}
     return SignedPolicy(policy=policy, activation_ms=number, **scope).signed_by(_KEYS[by])
 
@@ -71,7 +93,7 @@ def _version(topic: str, network: str, number: int, writers: str, by: str = "o")
 def _add_owned_topics(config: Path) -> None:
     text = config.read_text()
     network = tomllib.loads(text)["node"]["network"]
-    for number in _OWNED:
+    for number in (*_OWNED, *_ENCRYPTED):
         topic, name = f"/lies/{number}/room", f"{number}.policy"
         versions = _version(topic, network, 1, "abz"), _version(topic, network, 2, "ab")
         config.with_name(name).write_text("".join(f"{x.encode().hex()}\n" for x in versions))
@@ -88,6 +110,7 @@ class Relays:
         self.addresses = [cluster.moved(f"127.0.0.1:{port}") for port in (9643, 9663, 9683)]
         config = tomllib.loads((cluster.folder / "relay-1" / "relay.toml").read_text())
         self.network, self.owned = config["node"]["network"], iter(_OWNED)
+        self.encrypted = iter(_ENCRYPTED)
 
     def store(self, topic: str, messages: Sequence[Outgoing]) -> None:
         """Give messages to each relay; the liar's is the last."""
@@ -96,8 +119,12 @@ class Relays:
         body = b"".join(each.encode() for each in messages)
         for address in reversed(self.addresses):
             request = urllib.request.Request(f"http://{address}/v1/messages", body, headers)
-            with _WEB.open(request, timeout=120) as answer:
-                receipts = json.load(answer)["receipts"]
+            try:
+                with _WEB.open(request, timeout=120) as answer:
+                    receipts = json.load(answer)["receipts"]
+            except HTTPError as error:
+                error.add_note(error.read().decode())
+                raise
             assert all(each["stored"] for each in receipts), receipts
 
     def await_answers(self) -> None:
@@ -106,12 +133,12 @@ class Relays:
             with RelayClient(address, token=self.token, timeout_s=120) as client:
                 list(client.messages(Query(namespace_id=topic_namespace(_IDLE))))
 
-    def numbered(self, lane_id: bytes) -> Iterator[tuple[str, int]]:
+    def numbered(self, lane_id: bytes) -> Iterator[tuple[bytes, int]]:
         """Yield the payloads of a lane with their sequences, from the honest relays."""
         for address in self.addresses[1:]:
             with RelayClient(address, token=self.token) as client:
                 for each in client.messages(Query(namespace_id=lane_id)):
-                    yield each.payload.decode(), each.header.seq
+                    yield each.payload, each.header.seq
 
 
 def _is_healthy(address: str) -> bool:
@@ -215,7 +242,23 @@ async def running(command: Sequence[str], log: Path, relays: Relays) -> AsyncIte
 
 def _signed(topic: str, name: str, time_ms: int, **options) -> Outgoing:
     signer = LaneSigner(_KEYS[name[0]], topic_namespace(topic), next_seq=int(name[1]), **options)
-    return signer.sign(name.encode(), time_ms)
+    payload = name.encode()
+    if _is_encrypted(topic):
+        sender = sender_address(_KEYS[name[0]].public_field)
+        encryptor = RecordEncryptor(_PRESENT_KEY, topic_namespace(topic), sender)
+        payload = encryptor.encrypt_blob(payload)
+    return signer.sign(payload, time_ms)
+
+
+def _text_of(topic: str, payload: bytes) -> str:
+    """Return the text of a payload of a, or what is wrong with its encryption."""
+    if not _is_encrypted(topic):
+        return payload.decode()
+    if (named := named_key(payload)) != key_id(_PRESENT_KEY):
+        return "clear text" if named is None else "a record for another key"
+    secrets = _keyring(topic, 2, "ab").unlock(topic_namespace(topic), _KEYS["o"])
+    sender = sender_address(_KEYS["a"].public_field)
+    return RecordDecryptor(secrets).decrypt(sender, ([payload], None)).payloads[0].decode()
 
 
 class Trial:
@@ -225,8 +268,9 @@ class Trial:
         self._case, self._relays, self._program = case, relays, program
         # A join also waits for an election and a disk, which no tick waits for.
         self._failover_s = failover_s * (2 if case.client == "work" else 1)
-        is_owned = "owner" in case.options
-        self._number = next(relays.owned if is_owned else _NUMBERS)
+        owned = relays.encrypted if "readers" in case.options else relays.owned
+        is_owned = bool({"owner", "readers"} & case.options.keys())
+        self._number = next(owned if is_owned else _NUMBERS)
         self._topic, self._signed_ms, self._ended = f"/lies/{self._number}/room", 0, True
         self._version = partial(_version, self._topic, relays.network)
         self._named = {"policy_hash": self._version(2, "ab").policy.policy_hash} if is_owned else {}
@@ -302,7 +346,7 @@ class Trial:
         for sender, seq in self._case.of.split():
             seqs[f"0x{self._lanes[sender].hex()}"].append(int(seq))
         target = {lane_id: range(min(each), max(each) + 1) for lane_id, each in seqs.items()}
-        made = {"add": self._foreign, "policy": self._documents}
+        made = {"add": self._foreign, "policy": self._documents, "keyring": self._other_keyring}
         return [
             LIES[name](target, made[name](value) if name in made else value)
             for name, value in self._case.lie.items()
@@ -315,6 +359,15 @@ class Trial:
         elsewhere = _version(self._topic, "other", 3, "abz")
         found = {"old": [self._version(1, "abz")], "none": [], "false": [own, forged, elsewhere]}
         return [each.encode().hex() for each in found[kind]]
+
+    def _other_keyring(self, kind: str) -> tuple[list[str], NamespacePolicy]:
+        """Return documents, and a policy in force, with a key that z has or with none."""
+        policies = {
+            "none": default_policy(topic_namespace(self._topic)),
+            "old": self._version(1, "abz").policy,
+            "false": self._version(3, "abz").policy,
+        }
+        return self._documents(kind), policies[kind]
 
     def _foreign(self, kind: str) -> Record:
         """Return a validly signed message that the reader must not take."""
@@ -354,7 +407,7 @@ class Trial:
         if "senders" in options:
             fields = (_KEYS[each].public_field for each in options["senders"].split())
             options["senders"] = [sender_address(each).hex() for each in fields]
-        if owner := options.pop("owner", None):
+        if owner := options.pop("owner", None) or options.pop("readers", None):
             options["owners"] = {self._topic: sender_address(_KEYS[owner].public_field).hex()}
         return options
 
@@ -378,8 +431,9 @@ class Trial:
 
     def _numbering(self) -> list[str]:
         """Check that the payload a3 has the sequence 3 and no other, and so on."""
-        stored = set(self._relays.numbered(self._lanes["a"]))
-        signed = stored | {(x.blob.decode(), x.header.seq) for x in self._liar.published}
+        text_of = partial(_text_of, self._topic)
+        stored = {(text_of(x), seq) for x, seq in self._relays.numbered(self._lanes["a"])}
+        signed = stored | {(text_of(x.blob), x.header.seq) for x in self._liar.published}
         signed |= {(each["text"], each["seq"]) for each in self.seen.of_type("receipt")}
         if self._case.listed == "alone":  # it tries 1 on the condition that the lane is empty
             signed.discard((PUBLISHED[0], 1))
