@@ -634,7 +634,7 @@ class AsyncClient(OpensOnUse):
         the running jobs are finished, and the others go back to the group.
 
         Args:
-            topic: The group's.
+            topic: The group's topic.
             handler: Is given each job.
             group: A consumer group, or its name.
             concurrency: How many jobs run at once, 256 at most.

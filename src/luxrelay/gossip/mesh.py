@@ -435,7 +435,7 @@ class Mesh:
 
         Args:
             topic: Canonical topic.
-            mesh: Its mesh.
+            mesh: The topic's mesh.
             count: How many are wanted; none when below 1.
             now: Monotonic seconds.
             outbound: Only peers that we dialed.

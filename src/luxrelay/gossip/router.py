@@ -394,7 +394,7 @@ class GossipRouter:
         many as its link could carry, and is sent the messages that it requests.
 
         Args:
-            peer: Its id.
+            peer: The peer's id.
             room: Bytes of messages that it may be sent now, 0 or more; None when it is not slow.
             now: Monotonic seconds.
 

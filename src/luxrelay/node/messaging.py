@@ -299,8 +299,8 @@ class MessagingPool:
     """The layers that a running node lends to channels in its process: one for each key.
 
     Args:
-        config: The node's.
-        parts: Its parts.
+        config: The node's configuration.
+        parts: The node's parts.
         identity: The node's own key, for callers that give none.
         encryption_key: That of ``channel.encryption_key_file``; None without one.
 
@@ -389,7 +389,7 @@ class _UnreadNotices:
         self._changed.set()
 
     def look_everywhere(self) -> None:
-        """Learn that notes were dropped."""
+        """Record that notes were dropped."""
         self._messaging.dropped += 1
 
     def wake(self) -> None:

@@ -82,7 +82,7 @@ def clients_of(
     """Yield clients of some relays, with the TLS files of a node's configuration.
 
     Args:
-        config: The node's.
+        config: The node's configuration.
         relays: Addresses.
         timeout_s: Seconds that a relay has for each call; None for the defaults.
 

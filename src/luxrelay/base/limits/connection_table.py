@@ -122,7 +122,7 @@ class ConnectionTable:
         """Return a slot for a new connection, or None, and whether another was evicted for it.
 
         Args:
-            host: Its address.
+            host: The caller's IP address.
             evict: Closes it when it is evicted.
 
         """

@@ -232,7 +232,7 @@ class FairQueue:
         """Admit or refuse a call.
 
         Args:
-            call: Its id.
+            call: The id of the call.
             peer: The caller's name.
             weight: From `FairnessConfig.weight`.
             now: Monotonic seconds.

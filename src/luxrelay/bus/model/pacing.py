@@ -92,7 +92,7 @@ class SendWindow:
         return self._sent
 
     def arrived(self, offset: int, now: float) -> None:
-        """Learn that the bytes up to an offset have arrived, as from the answer to a request."""
+        """Record that the bytes up to an offset have arrived, as from the answer to a request."""
         if self._confirmed < offset <= self._sent:
             self._confirmed = offset
             self._since = now
@@ -116,7 +116,7 @@ class SendWindow:
                 self._held_until = now - self._round_trip_s
 
     def measured(self, size_bytes: int, took_s: float, now: float, span_s: float = 0.0) -> None:
-        """Learn that an answer took so long behind bytes, which were sent within ``span_s``."""
+        """Record that an answer took so long behind bytes, which were sent within ``span_s``."""
         small = size_bytes <= LEAST_BYTES
         if small and self._doubts_round_trip(now):
             self._round_trip_s, self._round_trip_at = took_s, now
@@ -138,7 +138,7 @@ class SendWindow:
         self.size_bytes = int(min(max(size, LEAST_BYTES), MOST_BYTES))
 
     def round_trip_within(self, seconds: float) -> None:
-        """Learn that some answer took no longer."""
+        """Record that some answer took no longer."""
         self._round_trip_s = min(self._round_trip_s, seconds)
 
     def expected_s(self, size_bytes: int) -> float | None:

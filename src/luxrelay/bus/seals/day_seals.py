@@ -66,7 +66,7 @@ class DaySeals:
     """Collects one day's seals. Give it those of each file, then call `finish`.
 
     Args:
-        topic: Its id.
+        topic: The topic's id.
         period: The verifier's, within the day.
         required: Each entry is required, and any of its peer ids may sign for it.
         verdict: Gets the findings.

@@ -64,7 +64,7 @@ def export_lines(
     """Yield the lines of an export, with their ends; only `verify_export` says if it is whole.
 
     Args:
-        topic: Its name.
+        topic: The topic's name.
         period: The period to export, of any length.
         records: Where seals and messages come from.
         messages: False for the seals alone.

@@ -46,7 +46,7 @@ class RelayRecords:
 
     Args:
         client: The client that is connected to the relay.
-        topic: Its name.
+        topic: The topic's name.
         wait_s: How long to wait, in all, for a period that has ended and is still open.
         warn: Shows a sentence to the user.
         is_exact: See `SealRequest.is_exact`.

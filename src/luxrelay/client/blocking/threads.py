@@ -18,8 +18,8 @@ def start_native(
     greenlets would take themselves for asynchronous code.
 
     Args:
-        run: Its work.
-        name: Its name.
+        run: The function that the thread runs.
+        name: The thread's name.
         then: Its last step, before which the process must not exit under gevent. An exiting
             interpreter ends daemon threads with ``pthread_exit``, which crashes the process if the
             thread is switching greenlets, as it does until its hub is destroyed.

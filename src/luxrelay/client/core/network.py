@@ -1,4 +1,4 @@
-"""Which network a relay says that it belongs to, and how that signs. There is no I/O here.
+"""A relay's network, and whether signatures are *bound*: cover the network's name. No I/O.
 
 To learn whether signatures are bound, a client takes the majority of the relays that answer within
 1 s of opening, unless it is given ``connect(bound_network=…)``. A relay that differs is not used,

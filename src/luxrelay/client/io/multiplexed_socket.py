@@ -124,7 +124,7 @@ class MultiplexedSocket:
         self._free_bytes = self._bytes_max
 
     def start(self) -> None:
-        """Begin to read, and to measure the link; an earlier socket of it must have ended."""
+        """Begin to read, and to measure the link; the link's previous socket must have ended."""
         self._window.restart()
         if self._client._stall is not None:  # noqa: SLF001  it is one of several relays
             self._mux.watch()
@@ -311,7 +311,7 @@ class MultiplexedSocket:
     async def _await_answer(
         self, answered: Flag, patience: Patience, *, is_request: bool = False
     ) -> None:
-        """Return when it has come, the connection has ended, or the relay has had its time."""
+        """Wait for the answer, until the connection ends or the relay has had its time."""
         limit_s = patience.waits()
         prompt_s = min(_PROMPT_S, limit_s / 4)
         if await answered.wait(prompt_s) or not await self._round_trip(limit_s, answered):

@@ -237,7 +237,7 @@ def addresses_of(
 
     Args:
         host: The name, or an address.
-        port: Its port.
+        port: The host's port.
         timeout_s: Seconds that the lookup of a name has.
         look_up: The resolver; by default the system's.
 

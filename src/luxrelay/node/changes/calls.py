@@ -1,4 +1,7 @@
-"""`ChangeCalls`: what an operator's command asks a relay; the methods block."""
+"""`ChangeCalls`: describes, previews and submits an operator's changes of topics and tokens.
+
+The methods block.
+"""
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
@@ -70,7 +73,7 @@ class ChangeCalls:
     def preview(self, lines: Sequence[str]) -> dict[str, Any]:
         """Return what changes would delete, and the cut-offs that each must carry.
 
-        They need no signature, so none is given away.
+        The changes are unsigned, so the relay gets no signature that it could apply.
         """
         changes = self._keeper.with_cut_offs(self._parsed(lines, self._book.objection_to_values))
         named = {topic_namespace(each.subject.name): each.subject.name for each in changes}

@@ -103,7 +103,7 @@ class Listener(Protocol):
         """Learn of consecutive sequences of one lane, or of one other thing; called on the loop."""
 
     def look_everywhere(self) -> None:
-        """Learn that notes were dropped; called on the loop."""
+        """Record that notes were dropped; called on the loop."""
 
 
 class CommitFeed:

@@ -14,7 +14,7 @@ OVER_S: Final = 600.0
 
 
 class Evictions:
-    """Warns while the store evicts. Any sender can fill a quota, so the relay stays healthy."""
+    """Warns of eviction. It never fails, or a sender could make the relay unhealthy at will."""
 
     def __init__(
         self,

@@ -8,7 +8,7 @@ from luxrelay.node.store.quotas import has_letters, without_letters
 
 
 def filling_problems(store: RelayStore, hosted: HostedNamespaces) -> list[Problem]:
-    """Return the warning for the fullest. Any sender can fill a quota, so it does not fail."""
+    """Return a warning for the fullest quota; it never fails, since any sender can fill one."""
     if not (found := store.fullest()):
         return []
     account, size_bytes, limit_bytes = found[0]

@@ -203,7 +203,7 @@ class NetworkHealth:
     """Samples the network's health once a second; any thread may call `view`.
 
     Args:
-        sources: Its inputs.
+        sources: The values that the check reads.
         clock_warn_ms: Offset of the clock above which a warning is logged, milliseconds.
         silence_max_s: Silence of all peers above which the node is not ready; 0 never.
         arrivals_min: Messages of peers in a minute below which refusals are not reported.

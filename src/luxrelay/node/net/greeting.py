@@ -165,7 +165,7 @@ class Greeter:
     async def ask_over(
         self, peer: PeerId, conn: INetConn | None, clash: Sequence[str] = ()
     ) -> Hello | None:
-        """Return the peer's hello over a connection, or the newest; None if it does not answer.
+        """Return the peer's hello over a given connection, else the newest one; None if silent.
 
         Our hello includes ``clash``, the addresses of other nodes with its identity.
         """

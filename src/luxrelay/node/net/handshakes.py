@@ -73,7 +73,7 @@ class SlotTable:
         """Give a connection a slot; also return whether another was evicted for it.
 
         Args:
-            host: Its address.
+            host: The caller's IP address.
             evict: Closes it when it is evicted.
             exempt: Whether its network may use all slots.
 

@@ -147,7 +147,7 @@ class PeerClocks:
         """Record the time in a peer's answer.
 
         Args:
-            peer: Its id.
+            peer: The peer's id.
             their_ms: Its wall clock, Unix milliseconds.
             asked_ms: When it was asked, by our steady clock.
             answered_ms: When the answer arrived, by the same clock.

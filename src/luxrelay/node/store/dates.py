@@ -1,4 +1,6 @@
-"""Short lists of a lane's sequences with timestamps, which show where it was signed again.
+"""Short lists of a lane's sequences and timestamps, which show where a sender reused sequences.
+
+A *descent* is a message that was stored below an older one of its lane.
 
 A reader asks such a list for the lowest sequence that is dated after a time. So an entry is
 needless beside one with a lower sequence and a later date, and both numbers ascend. A list is kept
@@ -38,7 +40,7 @@ def with_date(row: bytes, seq: int, timestamp: int) -> bytes:
 
 
 def with_descent(row: bytes, seq: int, timestamp: int) -> bytes:
-    """Add a message to a list that keeps, for each, an entry that is no higher and no older."""
+    """Add a descent; a full list merges two entries, so a scan may begin early but never late."""
     found = _with(row, seq, timestamp)
     if len(found) > DESCENTS_MAX:
         found[:2] = [(found[0][0], found[1][1])]

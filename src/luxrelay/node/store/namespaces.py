@@ -77,7 +77,7 @@ class NamespaceHead:
     dates: bytes = field(default=b"", compare=False)
     """The messages with which the lane may have begun again, as a list of `dates`."""
     descents: bytes = field(default=b"", compare=False)
-    """Those that were stored below an older message, in the same form."""
+    """The messages that were stored below an older one, in the same form."""
 
     def deleted(self, after: int, last: int, released_ms: int | None = None) -> list[Gap]:
         """Return the gaps from above ``after`` to ``last``, which were all deleted.

@@ -22,7 +22,7 @@ class PartialPacks:
         self._store = store
 
     def lacking(self, lane: NamespaceId, seq: int, content_id: ContentId) -> frozenset[int]:
-        """Return the indexes that a stored excerpt omits although no order here names them."""
+        """Return the indexes that a stored excerpt omits although no erasure order names them."""
         ranges = self._store.head(lane).partly_erased
         # A full list has dropped the oldest sequences.
         if not inside(ranges, seq) and len(ranges) < ERASED_RANGES_MAX:

@@ -31,7 +31,7 @@ class StreamContext(grpc.ServicerContext):
     Args:
         peer: Its name; its share of the relay is under it.
         answer_s: Seconds until the answer must be complete.
-        host: Its address.
+        host: The caller's IP address.
         peer_id: Its peer id; together with the address, it determines the payer.
 
     """
@@ -144,7 +144,7 @@ class AnsweringStream:
         servicer: Answers the requests.
         peer: Name of the peer.
         answer_s: Seconds for one answer.
-        host: Its address.
+        host: The caller's IP address.
         peer_id: Its peer id.
 
     """

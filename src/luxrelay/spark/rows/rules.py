@@ -140,8 +140,8 @@ class ArchiveRules:
 
         Args:
             header: The header's bytes.
-            namespace: Its namespace.
-            seq: Its sequence.
+            namespace: The header's namespace.
+            seq: The header's sequence.
             timestamp: Its timestamp, ms.
             key: Its key field.
             policy: The policy hash it binds to.

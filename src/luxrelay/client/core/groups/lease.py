@@ -23,7 +23,7 @@ type LeasedJob = tuple[Lease, int]
 
 
 class Lease:
-    """One delivery. The loop fills it, and the application's threads change its two sets."""
+    """One delivery of jobs. The loop fills it; any thread changes `succeeded` and `taken_back`."""
 
     __slots__ = (
         "_keys",

@@ -31,7 +31,7 @@ class InlineLane:
         core: The client; it need not be open.
         sender: The key and its settings.
         topic: The content topic; empty if only ``parent`` is known.
-        parent: Its namespace.
+        parent: The topic's namespace id.
     """
 
     def __init__(

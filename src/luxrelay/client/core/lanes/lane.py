@@ -82,7 +82,7 @@ class PublishLane(Activity):
         core: The client.
         sender: The key and its settings.
         topic: The content topic; empty if only ``parent`` is known.
-        parent: Its namespace.
+        parent: The topic's namespace id.
         starts: For one of a client's many lanes: limits how many look for their end at once. Such
             a lane outlives a refusal of its token. Any other ends with it.
     """

@@ -53,7 +53,7 @@ from luxrelay.errors import ClientRemoteError
 
 
 class Reached(NamedTuple):
-    """The events before it are all that some topics had up to a notice."""
+    """A marker in the queue: all events of ``topics`` up to ``progress`` precede it."""
 
     progress: Progress
     topics: Sequence[NamespaceId]
@@ -309,7 +309,7 @@ class StreamFeed:
                 await self._runtime.sleep(rest_s)
 
     async def _pause[Result](self, work: Awaitable[Result]) -> Result:
-        """Do what the stream has to wait for; a relay is not named for that time."""
+        """Do what the stream has to wait for; that time does not count as withholding."""
         now, (since, until) = self._runtime.now(), self._paused
         # The pauses since the last check add up.
         self._paused = now - (until - since if until > self._checked_at else 0.0), math.inf

@@ -58,7 +58,7 @@ class _Turn:
 
 
 def _packed(readers: Iterable[HeadClaims], witness: int) -> Iterator[list[HeadClaims]]:
-    """Yield the readers of each stream; those without a cursor would have all listed again."""
+    """Yield each stream's readers; those without a cursor go apart, as they need a full listing."""
     packs: dict[bool, list[HeadClaims]] = {False: [], True: []}
     sizes: Counter[bool] = Counter()
     for reader in readers:
@@ -75,7 +75,7 @@ def _packed(readers: Iterable[HeadClaims], witness: int) -> Iterator[list[HeadCl
 
 
 class Witnesses:
-    """One comparison for each relay that readers use, which is normally one."""
+    """Compares each relay that readers use with a second one, to detect withheld messages."""
 
     def __init__(self, runtime: Runtime, relays: RelayChoice[Any]) -> None:
         self._runtime, self._period_s = runtime, relays.failover_s

@@ -63,7 +63,7 @@ class Eraser:
 
     Args:
         store: The relay's store.
-        book: Its orders.
+        book: The relay's erasure orders.
         damaged: Where a repair leaves the old store.
         swept: Called in a thread with the orders whose messages were just deleted.
         spare: Has a copy of the orders; None if the relay needs none.

@@ -56,7 +56,7 @@ class PeerBacklog:
     """The names, messages and comparisons that wait for one peer; thread-safe.
 
     Args:
-        selection: The peer's.
+        selection: The topics that the peer has subscribed to.
         name_of: Returns a topic's name; empty if it is not known.
         wake: Called when work of a kind appears where there was none; it must not block.
         peer: The peer's id, as bytes and as text.

@@ -116,7 +116,7 @@ _AGREE_ON_ERASURE: Final = (
 
 
 class OmittedRecords(NamedTuple):
-    """The records that a member has left out of a pack, and that no order here names."""
+    """The records that a member has left out of a pack, and that no erasure order here names."""
 
     topic: str
     records: int

@@ -164,12 +164,12 @@ class LinkTable:
         )
 
     def note_linked_elsewhere(self, peers: Iterable[bytes]) -> None:
-        """Learn that a peer has begun to get the commits of some relays, and to pass them on."""
+        """Record that a peer has begun to get the commits of some relays, and to pass them on."""
         for link in filter(None, (self.inbound.get(PeerId(each)) for each in peers)):
             link.returned_at = time.monotonic()
 
     def note_messages_of(self, peers: Iterable[bytes]) -> None:
-        """Learn that messages of some relays come by gossip or a catch-up; any thread."""
+        """Record that messages of some relays come by gossip or a catch-up; any thread."""
         now = time.monotonic()
         for link in filter(None, (self.inbound.get(PeerId(each)) for each in peers)):
             if link.state is State.AWAY:

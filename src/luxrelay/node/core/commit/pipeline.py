@@ -62,7 +62,7 @@ class IngestStore(Protocol):
 
     @property
     def erasures(self) -> Erasures:
-        """The orders that it obeys."""
+        """The erasure orders that the store obeys."""
 
     def put_many(self, messages: Sequence[IncomingMessage], now_ms: int) -> list[PutOutcome]:
         """Store a group; durable when it returns."""
@@ -74,7 +74,7 @@ class IngestStore(Protocol):
         provenance: Provenance | None,
         before_sync: Callable[[Sequence[PutOutcome]], None] | None = None,
     ) -> list[PutOutcome]:
-        """Do the same; count the lanes against a member of a consortium, and report the write."""
+        """Store messages, count their lanes against a consortium's member, and report the write."""
 
     def sync_messages(self, content_ids: Sequence[ContentId], now_ms: int) -> list[int]:
         """Return the positions of those messages that are whole, once they are on the disk."""
@@ -144,7 +144,7 @@ class Ingest:
 
     Args:
         store: Where messages go.
-        validator: Decides which do.
+        validator: Decides which messages are stored.
         wanted: The list of blobs that stored headers lack.
         fees: Settles what the validator has reserved; None if nothing costs a fee.
         fitness: Says when nothing may be stored.

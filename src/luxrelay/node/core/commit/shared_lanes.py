@@ -1,4 +1,4 @@
-"""`ContestedLanes`: the rules that let several processes write with one key.
+"""`ContestedLanes`: the rules that let several processes write with one signing key.
 
 Theory of operation
 -------------------

@@ -23,7 +23,7 @@ class Peers(Protocol):
         handled: Sequence[FinishedMessage],
         lanes: Collection[NamespaceId],
     ) -> None:
-        """Learn that a group has changed, has finished messages, or has moved on in lanes."""
+        """Record that a group has changed, has finished messages, or has moved on in lanes."""
 
     def moved(self, record: GroupRecord, lanes: Collection[NamespaceId]) -> None:
         """Learn of a peer's progress in lanes, which the others may lack; it is not urgent."""

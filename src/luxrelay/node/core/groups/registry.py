@@ -75,7 +75,7 @@ class Groups:
 
     Args:
         parts: The relay's parts.
-        work: Its threads.
+        work: The relay's worker threads.
         with_topics: `Relay.with_topics`.
 
     """

@@ -341,7 +341,7 @@ class GroupRunner:
             self.holders.hear(peer, offer)
 
     def expect_return(self, since: float) -> None:
-        """Learn that a peer has not served its members since a time; they may still run jobs."""
+        """Record that a peer has not served its members since a time; they may still run jobs."""
         self._state.returning.expect(since, trio.current_time())
 
     def report(self, member: MemberRecord, report: MemberReport) -> None:

@@ -68,7 +68,7 @@ class GroupMachine:
     """One group. After any input, call `dispatch` and send the members' output.
 
     Args:
-        topic: Its name.
+        topic: The topic's name.
         settings: How it delivers.
         limits: What it may keep.
         lanes: Its saved state.

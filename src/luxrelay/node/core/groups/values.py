@@ -769,7 +769,7 @@ class GroupPage(NamedTuple):
     metadata: Mapping[ContentId, JobMetadata] = {}
     """The metadata of the messages that have an id or a delay."""
     omitted: Mapping[ContentId, frozenset[int]] = {}
-    """The records that a partner has left out of packs, and that no order here names."""
+    """The records that a partner has left out of packs, and that no erasure order here names."""
 
     @property
     def more(self) -> bool:

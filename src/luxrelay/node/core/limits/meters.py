@@ -31,7 +31,7 @@ class Meters:
         return self.clients.take(payer, cost_us)
 
     def take_from_peer(self, peer: bytes, cost_us: float) -> float:
-        """Do the same for a connected peer."""
+        """Charge a connected peer and return 0, or return the seconds until it is out of debt."""
         return self.peers.take(self.peers.payer_of(peer), cost_us)
 
     def stored(self, messages: int, size_bytes: int) -> None:

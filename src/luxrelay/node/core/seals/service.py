@@ -16,7 +16,7 @@ class SealService:
     It is created on the loop. Every call may raise `GatewayError`.
 
     Args:
-        signer: This relay's.
+        signer: Signs this relay's own seals.
         fetch: Returns the note of the relay that a request names.
     """
 

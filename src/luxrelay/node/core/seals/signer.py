@@ -29,7 +29,7 @@ class SealSigner:
         records: The store's runs.
         resolved: Says whether more messages are expected.
         membership: Says who shares a topic.
-        network: Its name.
+        network: The network's name.
         is_bound: Whether senders make bound signatures.
     """
 

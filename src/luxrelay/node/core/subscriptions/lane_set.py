@@ -115,7 +115,7 @@ class LaneSet:
         Args:
             name: The lane.
             head: How far it reached before the notices.
-            after: Its position.
+            after: The position in the lane.
             newest_ms: The newest timestamp that the subscriber has seen of it, if it has said so.
 
         """

@@ -47,7 +47,7 @@ def merged(events: Iterable[Event | ChunkEvent], contents: Iterable[Event | Chun
 def split(
     events: Sequence[Event | ChunkEvent], owes: Callable[[NamespaceId, int], bool]
 ) -> tuple[_Events, _Events]:
-    """Cut the events at the first message below which a content is owed."""
+    """Cut the events at the first message that must wait for an undelivered, lower sequence."""
     single: _Events = list(_singly(events))
     for at, event in enumerate(single):
         message = event.message if isinstance(event, MessageEvent) else None

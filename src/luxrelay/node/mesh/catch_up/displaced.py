@@ -48,7 +48,7 @@ class DisplacedSync:
     Its methods block; any thread may call them.
 
     Args:
-        store: Ours.
+        store: This relay's store.
         ingest: `Ingest.history`.
         parents: The namespaces that the relay keeps; None stands for all.
         by_pattern: Whether it keeps a further one.

@@ -141,7 +141,7 @@ class GlobalTopics:
 
         Args:
             header: Header of the stored message.
-            blob: Its payload.
+            blob: The message's payload.
             message: Its announcement on the namespace's topic, maybe with its blob.
             now_ms: Unix milliseconds.
 

@@ -1,5 +1,8 @@
 """`DisplacedIndex`: what the rows of displaced messages hold, in memory and in order of change.
 
+A message is *displaced* when another has won its sequence number. A *loss* is a lane's range of
+displaced messages that were dropped for lack of room.
+
 Every change of a message or a loss gets the next number, its *revision*. Readers keep the last
 revision that they have seen, so the index is their queue and a slow one costs no memory. Revisions
 are not stored: after a restart readers begin again, and tell messages apart by content id.
@@ -36,7 +39,7 @@ class _Log:
 
 
 class DisplacedIndex:
-    """Changed under the writer's lock; any thread may call its methods."""
+    """Indexes the displaced messages. It changes under the writer's lock; any thread may read."""
 
     def __init__(self) -> None:
         self.revision = 0
@@ -92,7 +95,7 @@ class DisplacedIndex:
             return list(self._holders.get(commitment, {}).values())
 
     def named(self, name: bytes) -> list[Displacement]:
-        """Return the entries that have a content id or a message id, expired or not."""
+        """Return the entries whose content id or message id is ``name``, expired or not."""
         with self.lock:
             own = self.message(ContentId(name))
             return [own] if own else list(self._slots.get(name, {}).values())

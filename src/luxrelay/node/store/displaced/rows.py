@@ -8,7 +8,7 @@ key                                  value
 ===================================  ===========================================================
 ``displaced/`` ‖ header digest       `_FIELDS`, the header, the blob or excerpt
 ``displaced-sidecar/`` ‖ digest      the message's TFHE sidecar
-``displaced-lost/`` ‖ lane           `_LOSS`: what the lane had beyond its limit
+``displaced-lost/`` ‖ lane           `_LOSS`: the messages dropped for lack of room
 ===================================  ===========================================================
 """
 
@@ -62,7 +62,7 @@ class Displacement(NamedTuple):
 
     @property
     def had_slot(self) -> bool:
-        """Whether its winner came second. One that lost on arrival is dated by that arrival."""
+        """Whether the message had the slot before it was displaced, and did not lose on arrival."""
         return self.received_at < self.displaced_at
 
     @property

@@ -32,7 +32,7 @@ def repair_in_place(store: Path, config: RelayStoreConfig, *, or_empty: bool) ->
     """Repair the store in a folder.
 
     Args:
-        store: Its folder.
+        store: The store's folder.
         config: As for `salvage`.
         or_empty: Leave no store if nothing can be read, because peers will refill a new one.
 

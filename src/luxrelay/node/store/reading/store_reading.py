@@ -120,7 +120,7 @@ class StoreReading:
             lanes: Each with its position.
             until: The page ends before the first message above this; None for no bound.
             limit: As in `NamespaceQuery`; the last slot is completed beyond it.
-            max_bytes: Likewise.
+            max_bytes: As in `NamespaceQuery`, with the last slot completed too.
             now_ms: Wall clock, Unix milliseconds.
             records_max: The page ends with the pack that brings its packs to so many records.
 

@@ -63,7 +63,7 @@ def fingerprint(content_id: bytes) -> bytes:
 
 
 class Fingerprints:
-    """Changed under the writer's lock; any thread may read it."""
+    """Stores the fingerprints. It changes under the writer's lock; any thread may read it."""
 
     def __init__(self, database: Database, max_storage_bytes: int) -> None:
         self._database = database

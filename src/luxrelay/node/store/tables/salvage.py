@@ -1,6 +1,7 @@
-"""Copies what can be read of a damaged database's tables into a new one.
+"""Copies what can be read of the topics' tables from a damaged database into a new one.
 
-The entries that prove themselves wait in the new feed, so no key row is taken over but its marks.
+Each entry that is intact is appended to the new table's feed, from which the key rows are built
+again. So only the `KeyMarks` of the old key rows are copied.
 """
 
 from collections.abc import Iterator
@@ -25,7 +26,7 @@ _MARKS_ONLY = WriteTerms(
 
 
 def salvage_tables(database: Database, fresh: Database) -> int:
-    """Copy them, after the names of the topics; return how many damaged places were skipped."""
+    """Copy the tables into ``fresh``, which has the topics' names; count the damaged places."""
     if layout.TABLES not in database.names:
         return 0
     old, damage = database.table(layout.TABLES), list[bytes]()

@@ -82,7 +82,7 @@ class KnownIds:
         self._runs.append(merged.at(np.argsort(merged.digests, kind="stable")))
 
     def cover(self, first_ms: int, last_ms: int) -> None:
-        """Learn that `add_earlier` has had all of a period."""
+        """Record that `add_earlier` has had all of a period."""
         self._periods = union(self._periods, [(first_ms, last_ms)])
 
     def repeats(self, new: Ids) -> NDArray[np.bool_]:

@@ -156,7 +156,7 @@ class Election:
     One instance serves all groups of a relay. Call `drain` after any input.
 
     Args:
-        own_id: This relay's.
+        own_id: This relay's peer id.
         listed: How many peers are configured.
         now: Monotonic seconds.
         epoch_ms: The Unix milliseconds at which the monotonic clock was 0.
@@ -233,7 +233,7 @@ class Election:
         self._decide(self._contests if is_new else changed, now)
 
     def lose(self, peer: bytes, now: float, *, declines: bool = False) -> None:
-        """Learn that there is no link to a peer; with ``declines`` it will not have one."""
+        """Record that there is no link to a peer; with ``declines`` it will not have one."""
         self._run(now)
         (self._declining.add if declines else self._declining.discard)(peer)
         if peer in self._links:
@@ -243,7 +243,7 @@ class Election:
         self._decide(self._contests, now)
 
     def flushed(self, flush: Flush, now: float) -> None:
-        """Learn that a `Flush` is done."""
+        """Record that a `Flush` is done."""
         self._run(now)
         if (contest := self._contests.get(flush.key)) and contest.flush is flush:
             contest.is_flushed = True

@@ -366,7 +366,7 @@ class Dispatcher:
             self.divide(run, run.run)
 
     def note_unread(self, content_id: ContentId) -> None:
-        """Learn that a member has named a job that the group does not have."""
+        """Record that a member has named a job that the group does not have."""
         self._named_unread[content_id[INDEX_BYTES:]] = None
         if len(self._named_unread) > UNREAD_MAX:
             self._named_unread.popitem(last=False)
@@ -524,7 +524,7 @@ class Dispatcher:
             self.note_run(content_id)
 
     def note_run(self, content_id: ContentId) -> None:
-        """Learn that a job which the dispatcher does not have may have run, and mark it so."""
+        """Record that a job which the dispatcher does not have may have run, and mark it so."""
         self.note_unread(content_id)
         self._note_failed(content_id, self._failed_unread.get(content_id))
 

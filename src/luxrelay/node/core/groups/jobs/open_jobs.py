@@ -64,7 +64,7 @@ class OpenJobs(dict[ContentId, GroupJob]):
 
     Args:
         dispatcher: Gets those that may be delivered.
-        lanes: The group's.
+        lanes: The group's lanes.
         schedule: The order in which they are read.
         ids: What the group knows of ids.
         handled: Called with each message that is finished here.
@@ -386,7 +386,7 @@ class OpenJobs(dict[ContentId, GroupJob]):
         self._finish_ids(_as_finished(job_id, content_id), now)
 
     def _finish_ids(self, ids: FinishedIds, now: float, run: ContentId | None = None) -> None:
-        """Learn that ids have run in a message; finish the copies that no member works on.
+        """Record that ids have run in a message; finish the copies that no member works on.
 
         ``run`` is the job that has run, if that is not the message itself.
         """

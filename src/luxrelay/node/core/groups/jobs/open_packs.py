@@ -173,7 +173,7 @@ class OpenPacks:
         self._count_bytes(pack)
 
     def watch_ids(self, keys: Collection[bytes]) -> None:
-        """Learn that other jobs have these ids; a record's job is then the first of its id."""
+        """Record that other jobs have these ids; a record's job is then the first of its id."""
         found = self._ids.watch(keys)
         self.single_out(id_of_job(pack.job.content_id, index) for pack, index in found)
         for pack, index in found:

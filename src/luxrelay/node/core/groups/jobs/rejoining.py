@@ -56,7 +56,7 @@ class RejoiningLanes:
         *,
         of_other_side: bool = True,
     ) -> None:
-        """Learn that a lane has grown while a peer is awaited; None if it may be any."""
+        """Record that a lane has grown while a peer is awaited; None if it may be any."""
         self.check(now, awaited)
         self._seen_at |= dict.fromkeys(awaited.peers, now)
         (self._of_other_side if of_other_side else self._lanes).add(name)

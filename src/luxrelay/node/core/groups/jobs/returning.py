@@ -125,7 +125,7 @@ class ReturningMembers:
         reservations.update((each, (name, until)) for each in extended if each in reservations)
 
     def acknowledge(self, content_id: ContentId, now: float) -> None:
-        """Learn that a member has finished a job that the group does not know."""
+        """Record that a member has finished a job that the group does not know."""
         if len(self._acknowledged) < IDS_MAX:
             self._acknowledged[content_id] = now + ACKNOWLEDGED_S
             self.has_news = True

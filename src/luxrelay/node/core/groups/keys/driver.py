@@ -106,7 +106,7 @@ class KeyDriver:
             self._due.set()
 
     def end(self) -> bool:
-        """Learn that the relay stops in good order; return whether that is to be saved."""
+        """Record that the relay stops in good order; return whether that is to be saved."""
         self._has_ended = True
         return self.before_dispatch(delivers=False)
 

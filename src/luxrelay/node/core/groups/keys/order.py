@@ -66,7 +66,7 @@ class KeyOrder:
 
     Args:
         jobs: Gets those whose turn has come.
-        parks: The group's.
+        parks: The group's parked keys.
         has_rows: The group's table may have keys.
 
     """

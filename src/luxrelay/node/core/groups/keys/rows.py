@@ -82,7 +82,7 @@ class KeyRows:
             self._note(each.key, _UNKNOWN, is_coming=False)
 
     def table_lost(self) -> None:
-        """Learn that the table is empty."""
+        """Record that the table is empty."""
         self._has_rows = False
         self.changed.update(self.places)
         self.places.clear()

@@ -32,8 +32,8 @@ def compare(
     """Return what a group has to read again of each lane.
 
     Args:
-        store: This relay's.
-        topic: The group's.
+        store: This relay's store.
+        topic: The group's topic.
         lanes: What the group knows of those that are to be compared.
         same_store: It has learnt that from this store, or from a later state of it.
         since_ms: Since when it may have missed notices, Unix milliseconds; None if it has not.

@@ -177,7 +177,7 @@ class GroupLaneTable(dict[NamespaceId, GroupLaneState]):
         """Return the beginning of a lane that was finished and has left the store, if any.
 
         Args:
-            head: The lane's.
+            head: The lane's head.
             releases: The topic is a queue for this group, so it evicts only what was finished.
 
         """

@@ -25,7 +25,7 @@ class LeaseHolders:
         connected: The members that this relay serves.
         saver: Writes the group's file.
         peers: The other relays.
-        record: Returns the group's.
+        record: Returns the group's present record.
 
     """
 
@@ -85,7 +85,7 @@ class LeaseHolders:
             self._saver.request()
 
     def end(self) -> None:
-        """Learn that the relay stops in good order, so that no idle member gets a lease."""
+        """Record that the relay stops in good order, so that no idle member gets a lease."""
         self._connected = ()
         self.follow()
 

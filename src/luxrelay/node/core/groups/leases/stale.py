@@ -1,4 +1,4 @@
-"""`StaleMembers`: the members that may name or acknowledge jobs from before a reset; no I/O.
+"""`StaleMembers`: the members that still have jobs from before a reset of their group; no I/O.
 
 A member does not know of a reset, so a relay that it joins must know whether its jobs count. The
 coordinator sees when a member's last such job ends, and tells its peers who still has one.
@@ -14,7 +14,7 @@ CONFIRMED_S: Final = 2.0
 
 
 class StaleMembers:
-    """Keeps the names for one group; times are monotonic seconds."""
+    """Keeps the names of one group's stale members; times are monotonic seconds."""
 
     def __init__(self) -> None:
         self.away: set[str] = set()
@@ -22,12 +22,12 @@ class StaleMembers:
         self._confirmed_at: dict[str, float] = {}
 
     def note_settled(self, names: Iterable[str], now: float) -> None:
-        """Learn that connected members may just have acknowledged jobs from before the reset."""
+        """Record that connected members may just have acknowledged jobs from before the reset."""
         self._confirmed_at = {x: at for x, at in self._confirmed_at.items() if now < at}
         self._confirmed_at |= dict.fromkeys(names, now + CONFIRMED_S)
 
     def names(self, holders: Iterable[MemberRecord], now: float) -> set[str]:
-        """Return the members that another relay has to take for `away`."""
+        """Return the members whose jobs another relay must not count when they join there."""
         lately = (name for name, at in self._confirmed_at.items() if now < at)
         return {*self.away, *lately, *(x.name for x in holders if _has_stale_lease(x))} - {""}
 

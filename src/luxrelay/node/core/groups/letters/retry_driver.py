@@ -36,7 +36,7 @@ class RetryDriver:
 
     Args:
         parts: The relay's parts.
-        work: Its threads.
+        work: The relay's worker threads.
         state: The group.
         retried: The relay's record of retried letters.
         record: Returns the group's present record.

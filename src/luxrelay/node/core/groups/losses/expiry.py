@@ -43,7 +43,7 @@ class Expiry:
 
     Args:
         store: The relay's store.
-        topic: The group's.
+        topic: The group's topic.
         state: The group.
         idle_max: How many lanes without messages it remembers.
         ask: Offers lanes to the peers; returns False if none is connected.

@@ -123,7 +123,7 @@ class LossReports:
         return self._told.add(self.losses.of(x) for x in gaps if isinstance(x, Gap) and x.expired)
 
     def hear_told(self, losses: Sequence[LostJobs]) -> bool:
-        """Learn that a peer's member has got these losses; return whether that was news."""
+        """Record that a peer's member has got these losses; return whether that was news."""
         if is_news := self._told.add(losses):
             self._dispatcher.replace_untold(self._told.news_in(self._dispatcher.untold_gaps()))
         return is_news

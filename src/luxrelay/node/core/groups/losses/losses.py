@@ -79,12 +79,12 @@ class GroupLosses:
             (self._waiting.add if losses else self._waiting.discard)(name)
 
     def finished(self, name: NamespaceId, ranges: SeqRanges) -> None:
-        """Learn that a peer has finished sequences."""
+        """Record that a peer has finished sequences."""
         if name in self._waiting:
             self._set(name, _without(self._lanes[name].unreported, ranges))
 
     def kept(self, name: NamespaceId, ranges: SeqRanges) -> None:
-        """Learn that a peer has these jobs."""
+        """Record that a peer has these jobs."""
         if name in self._waiting:
             self._kept[name] = union(self._kept.get(name, ()), ranges)[:UNREPORTED_MAX]
 

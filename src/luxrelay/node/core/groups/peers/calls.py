@@ -39,7 +39,7 @@ async def receive_frame(stream: RelayStream, clock_ms: Callable[[], int]) -> Fra
 
 
 class PeerCalls:
-    """Uses one stream to a peer, on the loop.
+    """Makes the calls about consumer groups to one peer, on one stream and on the loop.
 
     Args:
         groups: This relay's groups.

@@ -179,7 +179,7 @@ class PeerMerge:
         return True
 
     def hear(self, name: NamespaceId, finished: SeqRanges, newest_ms: int) -> None:
-        """Learn that a peer has finished sequences, dated up to a time; they are then no loss."""
+        """Record that a peer has finished sequences, dated up to a time; they are then no loss."""
         progress = self._lanes.entry(name).progress
         self._losses.finished(name, finished)
         if minus(finished, progress.elsewhere):

@@ -42,7 +42,7 @@ class PeerProgress:
 
     Args:
         parts: The relay's parts.
-        work: Its threads.
+        work: The relay's worker threads.
         state: The group.
         waiting: Has its jobs that wait on disk, and its finished ids.
         compared: Keeps notices from the state, which fits the store by then.

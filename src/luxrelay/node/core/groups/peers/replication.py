@@ -88,7 +88,7 @@ class Replication:
         handled: Sequence[FinishedMessage],
         lanes: Collection[NamespaceId],
     ) -> None:
-        """Learn that a group has changed, has finished messages, or has moved on in lanes."""
+        """Record that a group has changed, has finished messages, or has moved on in lanes."""
         entries = [0, *accumulate(each.entries for each in handled)] if self._links else []
         for link in self._links.values():
             if link.declines:

@@ -20,7 +20,7 @@ from luxrelay.node.net.streams import RelayStream
 
 
 class PeerRounds:
-    """Uses one stream to a peer, on the loop; it takes the arguments of `PeerCalls`."""
+    """Sends the groups' state to one peer, on the loop; it takes the arguments of `PeerCalls`."""
 
     def __init__(
         self,

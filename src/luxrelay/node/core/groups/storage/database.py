@@ -62,7 +62,7 @@ class OpenFiles:
         self._open: dict[GroupDatabase, None] = {}
 
     def note_use(self, database: GroupDatabase) -> None:
-        """Learn that a file is open and in use; blocks."""
+        """Record that a file is open and in use; blocks."""
         with self._lock:
             self._open.pop(database, None)
             oldest = list(islice(self._open, max(0, len(self._open) + 1 - self._limit)))
@@ -71,7 +71,7 @@ class OpenFiles:
             each.disconnect_if_idle()
 
     def note_closed(self, database: GroupDatabase) -> None:
-        """Learn that a file is closed."""
+        """Record that a file is closed."""
         with self._lock:
             self._open.pop(database, None)
 

@@ -86,10 +86,10 @@ class WaitingDriver:
 
     Args:
         parts: The relay's parts.
-        work: Its threads.
+        work: The relay's worker threads.
         state: The group.
-        file: Its file.
-        record: Returns the group's.
+        file: The group's file.
+        record: Returns the group's present record.
         warn: Logs what the disk refuses.
         is_queue: The topic is a queue for this group.
         room: What it shares with other groups for its finished ids.

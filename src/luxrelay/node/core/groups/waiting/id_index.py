@@ -98,7 +98,7 @@ class IdIndex:
         return found
 
     def remove(self, rows: Iterable[tuple[int, int]]) -> None:
-        """Learn that added rows were deleted, each with the number of its keys."""
+        """Record that added rows were deleted, each with the number of its keys."""
         firsts = [each.first_row for each in self._segments]
         for row, count in rows:
             segment = self._segments[bisect_right(firsts, row) - 1]

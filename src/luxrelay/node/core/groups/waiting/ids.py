@@ -220,7 +220,7 @@ class JobIds:
         return [JobId(key, sent) for key in self._jobs.keys() & keys] if self._jobs else ()
 
     def saved(self, numbers: Iterable[int]) -> None:
-        """Learn that the table has these of `unsaved`."""
+        """Record that the table has these of `unsaved`."""
         for ids in filter(None, map(self.unsaved.pop, numbers, repeat(None))):
             self._unsaved_keys -= len(ids.keys)
             self._has_saved = True

@@ -53,7 +53,7 @@ class WaitingJobs:
         """The last messages that became rows, because a notice may come after the read."""
 
     def _weight(self, job: GroupJob) -> int:
-        """Return how many jobs wait with one."""
+        """Return how many jobs wait with ``job``: its lane in an ordered group, otherwise 1."""
         ordered = self._jobs.dispatcher.settings.ordered
         return len(self._jobs.lanes[job.message.namespace_id].jobs) if ordered else 1
 
@@ -97,7 +97,7 @@ class WaitingJobs:
 
     @property
     def uncounted(self) -> int:
-        """The jobs in memory that take no place; bounded, in case the disk refuses them."""
+        """The waiting jobs in memory, outside the group's window; bounded if the disk refuses."""
         waiting = self._delayed() + len(self._jobs.key_order.lines.idle)
         return min(2 * IN_MEMORY_MAX, waiting + self._jobs.dispatcher.suspects)
 
@@ -113,7 +113,7 @@ class WaitingJobs:
         )
 
     def check_holes(self, name: NamespaceId) -> None:
-        """Learn that a lane may have more unread ranges."""
+        """Record that a lane may have more unread ranges."""
         lane = self._jobs.lanes[name]
         many = max(len(lane.progress.unread), len(lane.attempts)) > HOLES_MAX
         if (many or _has_many_packs(lane)) and not self._jobs.dispatcher.settings.ordered:
@@ -205,7 +205,7 @@ class WaitingJobs:
     def taken(
         self, rows: Iterable[WaitingRow], spans: Mapping[NamespaceId, tuple[int, int]]
     ) -> None:
-        """Learn that rows have left the table; they must be reopened or given up at once."""
+        """Record that rows have left the table; they must be reopened or given up at once."""
         lanes = self._jobs.lanes
         for name, own in by_lane(rows).items():
             _, _, count, failed = lanes[name].on_disk

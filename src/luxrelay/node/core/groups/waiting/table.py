@@ -196,7 +196,7 @@ class WaitingTable:
         return [_slot(key)[1] for key in sorted(keys)[:limit]]
 
     def forget_taken(self) -> None:
-        """Learn that the removals are saved; it does not block."""
+        """Record that the removals are saved; it does not block."""
         self._taken = set()
 
     def count(self, lane: NamespaceId) -> int:
