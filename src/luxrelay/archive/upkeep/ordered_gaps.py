@@ -26,7 +26,7 @@ from luxrelay.spark.rows.schema import MAX_I64, Row
 from luxrelay.spark.source.offsets import Span, beside, joined
 
 _SLOTS_MAX: Final = 100_000
-"""Sequences that one run compares with the orders for single messages."""
+"""Sequences that one run compares with the erasure orders for single messages."""
 
 
 def ordered(
@@ -35,7 +35,7 @@ def ordered(
     parents: Mapping[str, str],
     topics: Mapping[bytes, str],
 ) -> list[Span]:
-    """Return what of some spans an order of the archive covers.
+    """Return what of some spans an erasure order of the archive covers.
 
     ``parents`` is by lane in hex, and ``topics`` has the known names by lane.
     """

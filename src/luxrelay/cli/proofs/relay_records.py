@@ -174,12 +174,12 @@ class RelayRecords:
         return UnsureErasures(undated, [(run.first, run.last)], cause)
 
     def orders_of_run(self, run: SealedRun, seqs: SeqRanges) -> list[Order]:
-        """Return the relay's orders for some sequences of a run."""
+        """Return the relay's erasure orders for some sequences of a run."""
         span = {"first": seqs[0][0], "last": seqs[-1][1]}
         return self._orders(lane=run.lane.hex(), time_ms=run.oldest_ms, **span)
 
     def orders_of_pack(self, pack_id: bytes) -> list[Order]:
-        """Return the relay's orders for records of a pack."""
+        """Return the relay's erasure orders for records of a pack."""
         return self._orders(pack=pack_id.hex())
 
     def _orders(self, **fields: object) -> list[Order]:

@@ -23,7 +23,7 @@ _UNREAD_BYTES_MAX: Final = 256 * 1024
 
 
 class AsyncioStream(asyncio.BufferedProtocol, ByteStream):
-    """One task at a time may receive, and one may send."""
+    """A TCP stream, on which one task at a time may receive, and one may send."""
 
     def __init__(self) -> None:
         self._transport: asyncio.Transport

@@ -119,7 +119,7 @@ class RelayParts:
     seals: SealService | None = None
     tables: TableService | None = None
     erasure_orders: Callable[[OrderQuery], list[bytes]] = lambda _: []
-    """Returns the lines of signed orders; blocks."""
+    """Returns the lines of signed erasure orders; blocks."""
     queues: Mapping[str, Collection[str]] = field(default_factory=dict)
     """The topics that are queues, each with the names of the groups that count."""
     queues_changed: Observers[()] = field(default_factory=Observers[()])

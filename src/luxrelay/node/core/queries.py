@@ -403,7 +403,7 @@ class Queries:
         return await self._work.run(partial(seals.answer, request, await seals.fetched(request)))
 
     async def erasure_orders(self, query: OrderQuery) -> list[bytes]:
-        """Return the signed orders that explain what a topic lacks."""
+        """Return the signed erasure orders that explain what a topic lacks."""
         self.authorize_topic(query.topic)
         return await self._work.run(partial(self._parts.erasure_orders, query))
 

@@ -207,7 +207,7 @@ class NamespaceState:
             self.pauses = (*self.pauses, (self.latest, self.newest_ms))[-PAUSES_MAX:]
 
     def mark_restored(self, seq: int) -> None:
-        """Record that a pack is whole again, because its orders were dropped."""
+        """Record that a pack is whole again, because its erasure orders were dropped."""
         self.partly_erased = tuple(minus(self.partly_erased, [(seq, seq)]))
 
     def stop_expecting(self, first: int, last: int) -> None:

@@ -36,7 +36,7 @@ class CutPack(NamedTuple):
 def cut_pack(
     erasures: Erasures, header: MsgHeader, parent: bytes, blob: bytes | None, excerpt: bytes | None
 ) -> CutPack | None:
-    """Return what orders leave of a verified blob, or else of an excerpt; None for the whole blob.
+    """Return what erasures leave of a verified blob or an excerpt; None for the whole blob.
 
     Raises:
         ProofError: the header's sender has not signed the excerpt.

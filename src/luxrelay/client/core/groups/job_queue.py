@@ -12,7 +12,7 @@ from luxrelay.client.core.groups.lease import Lease, LeasedJob
 
 
 class JobQueue:
-    """Any thread may call `take` and `succeed`, and put a job first; the rest is for the loop."""
+    """Queues a member's jobs. Any thread may `take`, `succeed` and put a job first."""
 
     def __init__(self) -> None:
         self.ready: deque[LeasedJob] = deque()

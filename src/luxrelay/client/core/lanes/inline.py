@@ -25,7 +25,7 @@ ATTEMPTS_MAX: Final = 4
 
 
 class InlineLane:
-    """One task at a time may await its methods.
+    """Publishes in the caller's task; one task at a time may await its methods.
 
     Args:
         core: The client; it need not be open.

@@ -123,7 +123,7 @@ class DisplacedRow(NamedTuple):
         return self._replace(message=message, sidecar=sidecar)
 
     def without_records(self, erasures: Erasures) -> DisplacedRow | None:
-        """Return what stays of a message that some orders reach; None if nothing does."""
+        """Return what stays of a message that some erasure orders reach; None if nothing does."""
         message = self.message
         if erasures.covers(message.header, self.parent, message.blob):
             return None

@@ -114,7 +114,7 @@ class SealCoverage(Enum):
 
 
 class RunTable:
-    """Changed and read under the writer's lock, except for `runs` and the methods below it.
+    """Stores the seals' runs. Use it under the writer's lock, except from `runs` downwards.
 
     Limits and floors are in the order of the accounts.
     """

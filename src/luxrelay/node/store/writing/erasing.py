@@ -64,7 +64,7 @@ class EraseWrite(ReleaseWrite):
             self._record_erased(lane, ranges, now_ms)
 
     def erase_records(self, keys: Sequence[bytes], now_ms: int) -> None:
-        """Take the records that orders name out of some packs, and delete the emptied ones."""
+        """Take the records that erasure orders name out of packs, and delete the emptied ones."""
         self.prefetch(keys)
         self.erase([key for key in keys if not self._keep_rest(key, now_ms)], now_ms)
 

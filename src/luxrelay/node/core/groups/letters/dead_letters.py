@@ -43,7 +43,7 @@ class Outcome(NamedTuple):
 
 
 class DeadLetters:
-    """Shared by all groups of a relay, because they may use one topic and so one lane."""
+    """Publishes the dead letters of all groups of a relay, which may share a topic and a lane."""
 
     def __init__(self, parts: RelayParts, retried: RetriedLetters) -> None:
         self._parts = parts
