@@ -175,7 +175,7 @@ class SourceOptions:
     task_bytes: int = TASK_BYTES
     """A read has a task for about this many bytes; 0 if ``numPartitions`` fixes their number."""
     read_id: str = field(default_factory=lambda: uuid4().hex, compare=False, repr=False)
-    """The same in all tasks of one read, so that a process gives each warning once."""
+    """This id is the same in all tasks of one read, so that a process gives each warning once."""
     owners: tuple[tuple[str, bytes], ...] = ()
     """``owners``: topics, each with the address of the owner whose policy says who may write."""
     key_file: str = ""

@@ -29,7 +29,7 @@ class Wakeup:
             self.schedule()
 
     def on_loop(self) -> None:
-        """Do it now."""
+        """Wake the member now; call it on the loop."""
         self.is_scheduled = False
         self._callback()
 

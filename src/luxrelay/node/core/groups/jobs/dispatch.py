@@ -114,7 +114,7 @@ class Dispatcher:
         """Suspects that become dead letters if they fail alone."""
         self.delayed: dict[GroupJob, None] = {}
         self.lacking: dict[GroupJob, float | None] = {}
-        """Those without a payload, with the time at which they will be reported."""
+        """The jobs without a payload, with the time at which they will be reported."""
         self.dead: dict[GroupJob, None] = {}
         """The jobs that wait to be published as dead letters."""
         self.expired: dict[GroupJob, None] = {}

@@ -93,7 +93,7 @@ class OpenPacks:
         self.waiting = JobQueue()
         """The open packs that have further records to make jobs of."""
         self.advanced: dict[PackOfJobs, None] = {}
-        """Those of which records were finished here, until `take_advanced`."""
+        """The packs of which records were finished here, until `take_advanced`."""
         self._splits = True
         """False while packs are delivered whole."""
         self._holds_begun = True

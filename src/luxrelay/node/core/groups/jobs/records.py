@@ -89,7 +89,7 @@ class GroupJob(Lease):
     """What it counts towards `KEPT_BYTES_MAX`."""
     job_id: JobId | None = None
     is_first: bool = False
-    """It runs for its id."""
+    """Whether this job is the one that runs for its id."""
     is_copy: bool = False
     """It waits for another job with its id."""
     is_void: bool = False
@@ -194,11 +194,11 @@ class PackOfJobs:
     unmade: int = field(init=False)
     """The unfinished ones that have no job."""
     held: int = 0
-    """Those that get no job until `OpenPacks.allow`."""
+    """Has a bit for each record that gets no job until `OpenPacks.allow`."""
     late: int = 0
-    """Those that are delivered as late, even if the pack is not."""
+    """Has a bit for each record that is delivered as late, even if the pack is not."""
     stored: int = 0
-    """Those that the message has; 0 while its payload is missing."""
+    """Has a bit for each record that the message has; 0 while its payload is missing."""
     is_open: bool = False
     """Its records are delivered, and the dispatcher does not have the pack itself."""
     taker: MemberRecord | None = None
@@ -476,9 +476,9 @@ class MemberRecord:
     jobs: OrderedDict[ContentId, Lease] = field(default_factory=OrderedDict)
     """Its leases; the one whose timer started first comes first."""
     runs: dict[GroupJob, None] = field(default_factory=dict)
-    """Those of its jobs that are runs."""
+    """The member's jobs that are runs of records."""
     reserved: set[ContentId] = field(default_factory=set)
-    """Those of its jobs that this connection has not said it works on."""
+    """The member's jobs that this connection has not said it works on."""
     reserved_until: float = math.inf
     left_at: float | None = None
     """When its connection ended; None while it has one."""

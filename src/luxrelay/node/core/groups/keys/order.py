@@ -77,7 +77,7 @@ class KeyOrder:
         self.lines = KeyLines()
         self.rows = KeyRows(self.lines.owners, has_rows=has_rows)
         self._arrivals: dict[GroupJob, _Arrival] = {}
-        """Those of ``lines`` that go by record keys."""
+        """The messages of ``lines`` that go by record keys."""
         self._blocked: dict[KeyedMessage, None] = {}
         """The messages with due keys that the frontier or the peers keep back."""
         self._leaving: set[GroupJob] = set()
