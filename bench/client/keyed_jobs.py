@@ -7,6 +7,7 @@ idle relays use. The handler reads the key and the id, and each job must run onc
 
 Prints one JSON line a result; its ratio is this tree's time over the release's. The exit code is 1
 if a ratio is above `AIM`. ``--alone`` leaves out the release.
+It needs a quiet machine: a starved worker counts as slow, and idle time outweighs the jobs.
 Usage: ``python -m bench.client.keyed_jobs [SHAPE ...] [--rounds 3] [--scale 1] [--alone]``
 """
 
@@ -69,6 +70,7 @@ def measure(tree: Tree, case: Case, topic: str, jobs: int) -> Cost:
     job = Shape(jobs)._asdict() | {"keys": case.keys, "topic": topic}
     with tree.clients(job | {"role": "send_drawn_keys"}, 1) as (sender,):
         tell(sender, "go")
+    tree.check_idle()
     with tree.clients(job | {"role": "work_by_key"}, case.workers) as workers:
         with tree.relays_s() as relays_s:
             began = time.monotonic()

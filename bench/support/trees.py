@@ -32,7 +32,13 @@ class Tree:
         self._js_entry = source.parent / JS_ENTRY
         self._variables = os.environ | {"PYTHONPATH": str(source), "XDG_STATE_HOME": str(folder)}
         time.sleep(idle_s)  # the work of the start
+        self._idle_s = idle_s
         self._idle_cores = self._cores(idle_s)
+
+    def check_idle(self) -> None:
+        """Measure the idle relays again, since the first figure may include work of the start."""
+        self._settle()
+        self._idle_cores = list(map(min, self._idle_cores, self._cores(self._idle_s)))
 
     def _used_s(self) -> list[float]:
         return [servers_cpu_s([pid]) for pid in self._relays.pids]
