@@ -38,7 +38,7 @@ class Tree:
     def check_idle(self) -> None:
         """Measure the idle relays again, since the first figure may include work of the start."""
         self._settle()
-        self._idle_cores = list(map(min, self._idle_cores, self._cores(self._idle_s)))
+        self._idle_cores = list(map(min, self._idle_cores, self._cores(self._idle_s), strict=True))
 
     def _used_s(self) -> list[float]:
         return [servers_cpu_s([pid]) for pid in self._relays.pids]
