@@ -7,6 +7,7 @@ from collections import Counter
 import pytest
 
 from luxrelay import AsyncClient, Client, Group
+from luxrelay.bus.records.pack import PackHead
 from luxrelay.client.core.groups.member import GroupMember
 from luxrelay.node.core.groups.jobs.records import GroupJob
 from luxrelay.node.core.groups.state import GroupMachine
@@ -116,3 +117,13 @@ def test_the_jobs_of_few_keys_run_in_order_with_few_reports(relay, eventually, m
     assert runs == expected
     eventually(lambda: relay.status().lag == 0)
     assert len(reports) < COUNT // 10
+
+
+def test_a_backlog_is_counted_without_expanding_its_packs(relay, eventually, monkeypatch):
+    relay.member().close()
+    eventually(lambda: not relay.status().members)
+    expanded, columns = [], PackHead.columns
+    for first in range(0, 300, 100):
+        send(relay, *map(str, range(first, first + 100)))
+    monkeypatch.setattr(PackHead, "columns", lambda *x: expanded.append(0) or columns(*x))
+    assert (relay.status().lag, expanded) == (300, [])

@@ -89,6 +89,21 @@ async def test_one_job_at_a_time_runs_a_lease_in_order_and_acknowledges_it_once(
     assert relay.sets("ackRecords") == [list(range(6))]
 
 
+@pytest.mark.parametrize(("order", "sizes"), [("key", [120]), (None, [80, 40])])
+@virtual
+async def test_half_a_window_is_acknowledged_at_once_except_in_a_lease_of_chains(order, sizes):
+    relay, member = await joined()
+    member.holdings.prefetch.job_time.samples = 100
+    member.holdings.prefetch.job_time.mean_s = 0.0004
+    relay.lease("abc" * 40, order)
+    await take(member)
+    for count in (80, 40):
+        for _ in range(count):
+            member.take_here(Receiving())
+        await trio.sleep(0.001)
+    assert list(map(len, relay.sets("ackRecords"))) == sizes
+
+
 @pytest.mark.parametrize(
     ("order", "first"), [("key", [0, 2, 3, 5]), ("all", [0]), (None, range(7))]
 )
