@@ -456,7 +456,8 @@ class GroupMember(Activity):
         if starved and self._wanted_window() > reports.window:
             return True
         is_dry = self._wakeup.has_run_dry or not self.holdings.queue
-        return bool(reports.acks) and (is_dry or 2 * len(reports.acks) >= reports.window)
+        is_batch = len(reports.acks) >= self._wakeup.batch(reports.window)
+        return bool(reports.acks) and (is_dry or is_batch)
 
     async def _fetch(self, link: JoinedStream) -> NoReturn:
         """Fetch the payload of the next lease if the relay has sent only its header."""
