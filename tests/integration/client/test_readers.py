@@ -223,6 +223,23 @@ def test_who_is_no_reader_gets_an_error_and_fails_no_job(firms, orders, reason):
         job.ack()
 
 
+def test_a_job_from_before_a_worker_waits_for_another_one(firms, orders, monkeypatch):
+    monkeypatch.setattr("luxrelay.client.core.groups.member._EARLIER_RETRY_MS", 100)
+    group = Group("billing", max_attempts=1, ordered="key")
+    with firms.client("shop", orders, pack=True) as shop:
+        shop.publish(orders, "old", key="o-1")
+        assert firms.readers("add", orders, "insurer") == 0
+        shop.send(orders, "behind it", key="o-1")
+        shop.send(orders, "new", key="o-2")
+    for name, expected in (("insurer", ["new"]), ("carrier", ["old", "behind it"])):
+        with firms.client(name, orders) as worker:
+            jobs = worker.subscribe(orders, group=group, ack="next")
+            assert [(x.text, x.attempt) for x in received(jobs, len(expected))] == [
+                (x, 1) for x in expected
+            ]
+            jobs.ack()
+
+
 def test_the_marker_means_nothing_at_a_plain_topic(firms, topic):
     with firms.client("shop") as shop:
         shop.publish(topic, ENCRYPTED_MARKER + b"mine")

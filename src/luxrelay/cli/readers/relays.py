@@ -45,6 +45,9 @@ class TopicRelays:
         for url, client in clients.items():
             try:
                 limits = client.call(lanes.limits())
+                if not limits.document.get("keyrings"):
+                    what = "the relay would admit a replaced topic key for another minute"
+                    raise UsageError(what, where=url, hint="upgrade it")
                 with well_formed(url):
                     self.network = self.network or str(limits.document["network"])
                     self._read(url, client)
@@ -60,9 +63,6 @@ class TopicRelays:
     def _read(self, url: str, client: RelayClient) -> None:
         if (answer := self._policy_at(client)) is None:
             return
-        if "retirements" not in answer:
-            what = "the relay would admit a replaced key for another minute"
-            raise UsageError(what, where=url, hint="upgrade it")
         if not answer["versions"]:
             self.has_messages |= any(each.latest_seq for each in client.heads(self._topic))
             return

@@ -589,6 +589,7 @@ class Queries:
         limits = {**parts.info, **limits_report(parts.config), **parts.message_rates()}
         limits["positionsMax"] = positions_max(parts.store.config.listed_heads_max())
         limits["envelopes"] = True  # its groups honour ids and delays
+        limits["keyrings"] = True  # it refuses a replaced topic key at once
         limits["plaintextOnly"] = parts.policies.is_plaintext_only()
         limits["replicaRelays"] = list(parts.replicas.relays)
         limits["defaultReplicas"] = parts.replicas.default_replicas
