@@ -186,7 +186,7 @@ async def read_history(
     *,
     key: str | None = None,
 ) -> HistoryPage:
-    """Return a page; arguments and errors are those of `AsyncClient.history`."""
+    """Return a page of a topic's history; `AsyncClient.history` has the arguments and errors."""
     if type(limit) is not int or not 1 <= limit <= LAST_MAX:
         what = f"a whole number from 1 to {LAST_MAX:,} is expected"
         raise ClientArgumentError(what, where="limit")

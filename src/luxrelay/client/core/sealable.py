@@ -9,7 +9,10 @@ from typing import cast
 
 
 class SealableList[Item]:
-    """Items are distinct objects, and never None."""
+    """An append-only list that refuses further items once it is sealed.
+
+    Items must be distinct objects, and never None.
+    """
 
     def __init__(self) -> None:
         self._items: dict[int, Item | None] = {}

@@ -95,7 +95,7 @@ class Topics:
         """Take the name of the topic whose messages a stream sends next; here all are known."""
 
     def includes(self, topic: NamespaceId) -> bool:
-        """Return whether a topic is one of them."""
+        """Return whether a topic is among the subscriber's."""
         return topic in self.names
 
     def name_of(self, topic: NamespaceId | None, claimed: str | None = None) -> str | None:

@@ -44,7 +44,7 @@ def recorders(
 
 
 class Recorder:
-    """Keeps the record of one backlog.
+    """Saves one lane's signed messages before they are sent, so that a later run can resume.
 
     Args:
         backlog: The lane's messages.
@@ -76,7 +76,7 @@ class Recorder:
 
     @property
     def has_state_file(self) -> bool:
-        """Whether the application has named one; it stays locked until `close`."""
+        """Whether the application has named a state file; it stays locked until `close`."""
         return self._file.path is not None
 
     def open(self, network: NetworkIdentity) -> None:

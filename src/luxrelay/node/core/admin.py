@@ -50,7 +50,7 @@ class Admin:
         self._groups = groups
 
     async def tokens(self) -> list[Token]:
-        """Return every token."""
+        """Return the tokens that are not revoked."""
         return await self._work.run(self._parts.revoked_tokens.valid)
 
     async def new_token(

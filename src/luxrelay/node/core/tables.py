@@ -40,7 +40,7 @@ _PROVISIONAL_MS: Final = 5_000
 
 
 class TableSettings(NamedTuple):
-    """Which topics have the setting now; any thread calls them."""
+    """Which topics have ``keep_latest`` now; any thread calls them."""
 
     is_kept: Callable[[str], bool]
     """Returns whether the relay carries a topic with a name, and keeps its table."""
@@ -58,7 +58,7 @@ class TableAnswer(NamedTuple):
 
 
 def no_table(topic: str) -> GatewayError:
-    """Return the refusal for a topic without the setting."""
+    """Return the refusal for a topic without ``keep_latest``."""
     return GatewayError("the topic has no table", where=topic, code="gateway.no_table")
 
 
@@ -101,7 +101,7 @@ class TableService:
         return self._answer(name, page)
 
     def withdrawal(self, name: str) -> TableAnswer | None:
-        """Return an empty table if a topic has neither the setting nor a row; it does not block."""
+        """Return an empty table if a topic has neither ``keep_latest`` nor a row; never blocks."""
         table = self._tables.find(topic := topic_namespace(name))
         if self.settings.is_kept(name) or not (table is None or table.is_empty):
             return None
@@ -209,7 +209,7 @@ class TableService:
                 pass
 
     def _next_names(self) -> list[str]:
-        """Return some of the topics that have the setting, which may just have been turned on."""
+        """Return some topics that have ``keep_latest``, which may just have been turned on."""
         patterns = map(TopicPattern.parse, self.settings.patterns())
         names = self._names.matching(patterns, self._looked_to, _NAMES_LOOKED)
         self._looked_to = names[-1] if len(names) == _NAMES_LOOKED else ""

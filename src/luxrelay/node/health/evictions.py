@@ -14,7 +14,7 @@ OVER_S: Final = 600.0
 
 
 class Evictions:
-    """Warns of eviction. It never fails, or a sender could make the relay unhealthy at will."""
+    """Warns of recent evictions. Any sender can cause them, so the relay stays healthy."""
 
     def __init__(
         self,

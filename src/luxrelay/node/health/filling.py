@@ -8,7 +8,7 @@ from luxrelay.node.store.quotas import has_letters, without_letters
 
 
 def filling_problems(store: RelayStore, hosted: HostedNamespaces) -> list[Problem]:
-    """Return a warning for the fullest quota; it never fails, since any sender can fill one."""
+    """Warn if a quota is nearly full. Any sender can fill one, so the relay stays healthy."""
     if not (found := store.fullest()):
         return []
     account, size_bytes, limit_bytes = found[0]

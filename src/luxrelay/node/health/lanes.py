@@ -11,7 +11,7 @@ _REMEDY = (
 
 
 def lane_problems(store: RelayStore) -> list[Problem]:
-    """Return the warning. Any sender can open lanes, so the relay stays healthy."""
+    """Warn if few lanes are left. Any sender can open lanes, so the relay stays healthy."""
     lanes, most = store.lanes, store.config.namespaces_max
     if 100 * lanes <= WARN_LANES_PERCENT * most:
         return []

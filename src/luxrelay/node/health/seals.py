@@ -15,7 +15,7 @@ _REMEDY = "raise store.max_storage_bytes, or give clients key files so that they
 def seal_problems(
     store: RelayStore, names: TopicDirectory, clock_ms: Callable[[], int]
 ) -> list[Problem]:
-    """Return the warning. Any sender can make runs, so the relay stays healthy."""
+    """Warn if the seals' records fall short. Any sender can cause that, so it only warns."""
     days, topics = store._seals.pressure(clock_ms())  # noqa: SLF001  no user needs it
     # An export needs the messages too, and an archive collects a day's seals on the next.
     needed = min(DAYS_KEPT, max(store.config.ttls_ms()) // DAY_MS + 2)

@@ -35,7 +35,7 @@ _SUMS: Final = (
 
 
 def group_metrics(statuses: Sequence[GroupStatus]) -> Families:
-    """Yield the current value of each."""
+    """Yield the metrics of each consumer group, and the sums of those that end users created."""
     yield from _of_each([each for each in statuses if not is_visitor(each.owner)])
     yield from _of_users([each for each in statuses if is_visitor(each.owner)])
 

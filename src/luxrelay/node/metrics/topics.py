@@ -51,7 +51,7 @@ class TopicSources:
 
 
 def topic_metrics(sources: TopicSources) -> Families:
-    """Yield the current value of each."""
+    """Yield the current metrics of global topics, blobs, hosted namespaces and channels."""
     blocks, wanted = sources.blocks(), sources.wanted()
     hosted, channels = sources.hosted(), sources.channels()
     yield counter_family(

@@ -31,7 +31,9 @@ LOOKUP_PAUSE_S: Final = 5.0
 
 
 class TemporaryConnections:
-    """The caller limits how many there are, and how long they last.
+    """Finds a peer's address by its id, and connects to it for one transfer.
+
+    The caller limits how many connections there are, and how long they last.
 
     Args:
         host: Dials.

@@ -126,7 +126,7 @@ class TopicRules:
 
     @cached_property
     def longest_ttl_ms(self) -> int:
-        """The longest of them; 0 without one."""
+        """The longest time to live in `ttls_ms`; 0 without one."""
         return max(self.ttls_ms, default=0)
 
     def sources(self, topic: NamespaceId, name: str) -> tuple[RuleSource, ...]:

@@ -42,7 +42,7 @@ class ChangedHeadsAnswers:
     def page(
         self, logging_store: object, request: pb.ListChangedHeadsRequest, now_ms: int
     ) -> _Page:
-        """Return an answer without its heads, and those; raises `SyncArgumentError`."""
+        """Return a response and, separately, the heads for it; raises `SyncArgumentError`."""
         store = cast("RelayStore", logging_store)  # no other keeps a log of changes
         wanted = request.horizon
         selection = RequestedTopics(store, self._directory, wanted)

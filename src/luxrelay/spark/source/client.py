@@ -43,7 +43,10 @@ _NOTHING: Final = SyncStatus()
 
 
 class SourceClient(RelaySyncClient):
-    """To a token that is limited to topics, a relay looks as if it carried no others."""
+    """The Spark source's client of one relay.
+
+    To a token that is limited to topics, the relay looks as if it carried no others.
+    """
 
     def __init__(
         self,

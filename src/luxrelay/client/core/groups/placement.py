@@ -40,7 +40,10 @@ class Destination(NamedTuple):
 
 
 class Placement:
-    """Relays are their indexes here; ``has_jobs`` says whether the application works on any."""
+    """Checks periodically whether a group's member should move to another relay.
+
+    Relays are identified by index. ``has_jobs`` says whether the application is working on a job.
+    """
 
     def __init__(
         self,

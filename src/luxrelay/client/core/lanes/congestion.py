@@ -32,7 +32,7 @@ _GROWTH: Final = 0.25
 
 
 class Congestion:
-    """Limits nothing until a relay is busy."""
+    """Pauses a client's lanes and limits their messages in flight, once a relay is busy."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime

@@ -37,7 +37,7 @@ class Room:
 
 
 class Uplink:
-    """Limits nothing unless it is ``measured``."""
+    """Makes batches wait for room on the link to one relay, if the link is ``measured``."""
 
     def __init__(self, runtime: Runtime, *, measured: bool = True) -> None:
         self._runtime = runtime

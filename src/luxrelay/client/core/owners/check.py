@@ -55,7 +55,9 @@ def _lacks_policy(watch: PolicyWatch, message: Message) -> bool:
 
 
 class OwnerCheck:
-    """Takes verified messages whose parent is proven; those of other topics all count.
+    """Checks a reader's messages against the policies of their topics' owners.
+
+    The messages must be verified, with a proven parent. Those of a topic without a watch all pass.
 
     Args:
         core: Has the watches.

@@ -77,7 +77,10 @@ def _larger_first(message: Message) -> int:
 
 
 class GapSearch:
-    """Relays are their indexes in ``places``."""
+    """Asks the relays for the messages in a stream's gaps, and reports what stays missing.
+
+    Relays are identified by their indexes in ``places``.
+    """
 
     def __init__(self, table: LaneTable, places: Sequence[str], period_s: float) -> None:
         self.table, self._places, self.period_s = table, places, period_s

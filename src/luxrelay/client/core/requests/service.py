@@ -32,7 +32,9 @@ _CHECK_EVERY_S: Final = 1.0
 
 
 class RequestService(Activity):
-    """Skips messages that are no requests, and requests whose caller has stopped waiting.
+    """Reads a topic's requests for a responder, and publishes the replies.
+
+    It skips messages that are not requests, and requests whose caller has stopped waiting.
 
     Args:
         core: The client.

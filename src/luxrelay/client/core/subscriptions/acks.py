@@ -52,7 +52,10 @@ def _lowest(bits: int) -> int:
 
 
 class PendingAcks:
-    """Signed messages are numbered from 0 as they are received. `acknowledge` is for any thread."""
+    """Keeps received messages, and the changes behind them, until they are acknowledged.
+
+    Signed messages are numbered from 0 as they are received. Any thread may call `acknowledge`.
+    """
 
     def __init__(self, save: Callable[[], Awaitable[None]]) -> None:
         self.save = save
@@ -77,7 +80,7 @@ class PendingAcks:
         return self._released, _lowest(self._lacking(self._released, self._first_owed(in_hand)))
 
     def is_overtaken(self, in_hand: Handling) -> bool:
-        """Return whether a message after that one has been acknowledged."""
+        """Return whether a message after the first unacknowledged one has been acknowledged."""
         number, index = self.first_lacking(in_hand)
         if index < 0:
             return False

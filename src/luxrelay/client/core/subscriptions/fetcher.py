@@ -45,7 +45,7 @@ async def with_payload(
 
 
 class RangeFetcher:
-    """Errors are those of a call."""
+    """Fetches ranges of a lane from one relay; the errors of its calls reach the caller."""
 
     def __init__(self, runtime: Runtime, topics: Topics, heads: RelayHeads) -> None:
         self._runtime, self._topics, self._heads = runtime, topics, heads

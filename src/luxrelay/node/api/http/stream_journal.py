@@ -1,4 +1,4 @@
-"""The positions of event streams by pattern, which have more lanes than an id can name. Pure.
+"""The positions of event streams by pattern, which have more lanes than an id can name. No I/O.
 
 An `EventSource` sends nothing but its last id when it reconnects. So the relay keeps the positions,
 and the id ends with a `JournalCursor` of how far they had moved. The last moves can be undone,
@@ -31,7 +31,7 @@ _NONE: Final[_Position] = 0, 0
 
 
 class StreamJournal:
-    """The positions of one stream; it gives no cursor for the ``named_max`` lanes an id has."""
+    """Keeps one stream's positions and latest moves; an id itself names ``named_max`` lanes."""
 
     def __init__(self, named_max: int, positions_max: int = PATTERN_LANES_MAX) -> None:
         self.key = secrets.token_hex(16)
@@ -52,7 +52,7 @@ class StreamJournal:
         return len(self._positions) > self._named_max or self.horizon_ms > 0
 
     def moved(self, move: Move) -> JournalCursor | None:
-        """Return the cursor after an event."""
+        """Record an event's positions; return the cursor after it, or None unless `needed`."""
         for lane, seq in move.positions.items():
             position, known_ms = self._positions.get(lane, _NONE)
             newest_ms = move.timestamps.get(lane, 0)

@@ -38,7 +38,7 @@ class UncutPacks:
             self._has_more = True
 
     def clear(self) -> None:
-        """Forget all, before all orders are applied again."""
+        """Forget all packs, before the erasure orders are applied again."""
         self._packs = {}
         self._has_more = False
 

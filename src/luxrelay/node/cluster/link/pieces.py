@@ -72,7 +72,7 @@ class PieceSender:
         return wire.encode(wire.Kind.PIECE, [_PLACE.pack(field, len(data)), piece])
 
     def written(self, took_s: float) -> None:
-        """Take the time for which the write of the last piece has waited."""
+        """Double or halve the size of pieces, by how long the last one took to write."""
         self._slow_writes += took_s >= PROMPT_S
         size_bytes = 2 * self._size_bytes if took_s < PROMPT_S else self._size_bytes // 2
         self._size_bytes = max(LEAST_BYTES, min(size_bytes, MOST_BYTES))
@@ -106,7 +106,7 @@ class PieceReceiver:
         self._pieces.setdefault(fields[0], []).append(fields[1])
 
     def completed(self, fields: Sequence[bytes]) -> tuple[list[bytes], list[UnfinishedPayload]]:
-        """Return the fields of a `Kind.PIECED_COMMIT` with its whole payloads, and the others."""
+        """Return a `Kind.PIECED_COMMIT`'s fields with whole payloads put in, and partial ones."""
         whole, unfinished = list(fields), []
         for place, pieces in self._pieces.items():
             field, size_bytes = _PLACE.unpack(place)

@@ -132,7 +132,7 @@ class TableStreams:
         self._host.handle(wire.TABLES, self._serve, partners=True)
 
     async def keep(self) -> None:
-        """Follow the peers while any topic has the setting, until cancelled."""
+        """Follow the peers while any topic has ``keep_latest``, until cancelled."""
         scopes: dict[PeerId, trio.CancelScope] = {}
         async with trio.open_nursery() as nursery:
             while True:

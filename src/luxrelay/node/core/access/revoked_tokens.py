@@ -23,8 +23,9 @@ def _key_of(token_id: str) -> str:
 
 
 class RevokedTokens(Revocations):
-    """Beyond `USERS_MAX` the oldest revocation is dropped; its token has left the files by then.
+    """Records the revoked tokens, and removes them from the relay's token file.
 
+    Beyond `USERS_MAX` the oldest revocation is dropped; its token has left the files by then.
     A token of the cluster is in no token file and never leaves, so its revocation always stays.
     """
 

@@ -108,7 +108,7 @@ class Totals(NamedTuple):
 
 @dataclass(slots=True, kw_only=True)
 class Counts:
-    """Numbers that are saved with each change."""
+    """A group's counts of redeliveries, dead letters and expiries, saved with each change."""
 
     redelivered: int = 0
     dead_lettered: int = 0

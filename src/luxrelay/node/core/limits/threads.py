@@ -1,6 +1,7 @@
-"""Calls a function in a worker thread, at the cost of one turn of the loop.
+"""Runs blocking calls in threads, more cheaply than `trio.to_thread.run_sync`.
 
-`trio.to_thread.run_sync` takes two more turns, renames the thread twice, and needs a waiting task.
+A call in a worker thread costs one turn of the loop. Trio's function takes two more, renames the
+thread twice, and needs a waiting task. `OwnThread` and `SharedThread` run frequent calls in turn.
 """
 
 import os

@@ -45,7 +45,7 @@ class HeadsDifference(NamedTuple):
 
     @classmethod
     def of(cls, before: Heads, stored: Iterable[tuple[NamespaceId, LaneHead]]) -> HeadsDifference:
-        """Compare them; any thread."""
+        """Return the lanes whose heads have changed or are no longer listed; for any thread."""
         unlisted, changed = set(before), []
         for name, head in stored:
             unlisted.discard(name)

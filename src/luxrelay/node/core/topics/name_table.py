@@ -30,7 +30,7 @@ class NameTable:
         return self.listed.get(topic, "")
 
     def get(self, topic: NamespaceId) -> str:
-        """Return that, or else a name that a recent request has mentioned."""
+        """Return a topic's listed name, or else one that a recent request has mentioned."""
         return self.listed.get(topic) or self._mentioned.get(topic, "")
 
     def mention(self, name: str) -> None:

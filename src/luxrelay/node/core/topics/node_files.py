@@ -1,4 +1,4 @@
-"""`NodeFiles`: the lists of retired keys' messages on a relay's disk, a file for each node."""
+"""`NodeFiles`: the hash trees that list retired signing keys' messages, a file per tree node."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -20,7 +20,7 @@ _CACHED_MAX: Final = 64
 
 
 class NodeFiles(Nodes):
-    """Stores the hash trees that list retired signing keys' messages, a file for each node.
+    """Stores the hash trees that list retired signing keys' messages, a file per tree node.
 
     Any thread may read, and one at a time `add`. A hash may be cut to `ID_BYTES`.
     """
@@ -46,7 +46,7 @@ class NodeFiles(Nodes):
         return node
 
     def get(self, name: bytes) -> bytes | None:
-        """Return the node with a hash; one that cannot be read is fetched from a peer again."""
+        """Return the tree node with a hash, or None; an unreadable one then counts as missing."""
         if name[:ID_BYTES] in self._held:
             with suppress(OSError):
                 return self._read(name)

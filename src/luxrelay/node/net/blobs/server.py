@@ -1,7 +1,7 @@
 """`BlobServer`: answers peers' requests for blobs, within `BlobConfig`.
 
-A relay answers from its own store only, so a request is never forwarded and an unknown commitment
-costs one lookup.
+A relay answers only with blobs that it has stored or is receiving, so a request is never forwarded
+and an unknown commitment costs one lookup.
 
 Limits: a response is no longer than the length requested. Serving is limited in concurrent streams,
 in total and per peer, and in requests and bytes per second per peer. A request above a limit gets

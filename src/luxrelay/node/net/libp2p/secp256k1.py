@@ -14,7 +14,10 @@ from luxrelay.errors import KeyFormatError
 
 
 class Secp256k1PublicKey(PublicKey):
-    """Raises `ValueError` for bytes that are no key, as libp2p's other keys do."""
+    """A peer's secp256k1 public key, which verifies its signatures for libp2p.
+
+    Bytes that are not a key raise `ValueError`, as with libp2p's other keys.
+    """
 
     def __init__(self, data: bytes) -> None:
         try:

@@ -16,7 +16,7 @@ from luxrelay.node.store.tables.rows import EntryRow
 
 
 class OpenEntry:
-    """Reads and decodes its content only if that is needed.
+    """A table's entry during a write; its content is read and decoded only when needed.
 
     Args:
         number: Its place in the feed.

@@ -128,7 +128,7 @@ class TableIntake:
         return kept, homeless
 
     def _follows_while_off(self, table: TopicTable) -> bool:
-        """Return whether a table without its setting takes messages; it refuses none."""
+        """Return whether a table without ``keep_latest`` takes messages; it refuses none."""
         if table.is_empty or table.state.missed:
             return False
         if self.room(table.topic).used >= _REPLICATED_SHARE:
@@ -141,7 +141,7 @@ class TableIntake:
         outcomes: Sequence[PutOutcome],
         kept: Container[NamespaceId] = (),
     ) -> None:
-        """Note the first message that has passed a table by, as that lacked the setting."""
+        """Note the first message that has passed a table by, as that lacked ``keep_latest``."""
         for each, outcome in zip(messages, outcomes, strict=True):
             table = None if each.parent in kept else self._tables.find(each.parent)
             if table and not table.state.missed and _is_in(each, outcome) and entries_of([each]):

@@ -82,7 +82,7 @@ class TableState:
     reread: str | None = ""
     """The order, in hex, from which the log has to be read again; None if it need not."""
     off_ms: int = 0
-    """When its topic was first seen without the setting; 0 while it has it."""
+    """When its topic was first seen without ``keep_latest``; 0 while it has it."""
     missed: str = ""
     """The content id, in hex, of the first message since then that it has not taken."""
     judged_by: str = ""

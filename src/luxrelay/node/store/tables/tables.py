@@ -8,7 +8,7 @@ An entry whose records are all replaced is deleted, and a sparse one is cut to a
 *Entries are numbered as they arrive*, and that sequence is the *feed*: from its start it is the
 table, and from a cursor its changes. A put only appends to it (`intake`). The key rows follow in
 large steps, which any read completes, so a read sees all that was acknowledged before it.
-*A table without its setting* still takes the changes and deletions of its keys. So it can go on
+*A table without* ``keep_latest`` still takes the changes and deletions of its keys. So it can go on
 when the setting returns, and a relay that was away meanwhile brings no old value back.
 *An expired message never enters a table*, since its deletion may be gone from every log.
 A table begins after the last loss, which may take a deletion and leave its value (`start`).
@@ -54,7 +54,7 @@ TOO_MANY: Final = f"the store has the tables of {TABLES_MAX:,} topics, and takes
 WAITING_BYTES_MAX: Final = 16 * 1024 * 1024
 """Above this, whoever appends also folds. It bounds how long a read takes: 200,000 records."""
 OFF_MS_MAX: Final = 7 * 86_400_000
-"""A table outlasts the loss of its setting for this long, since that may be a mistake."""
+"""A table outlasts the loss of ``keep_latest`` for this long, since that may be a mistake."""
 _LOG_ROWS: Final = 256
 _RECENT_MS: Final = 5_000
 _MERGE_RULE: Final = "one record of a key;"
@@ -66,7 +66,7 @@ class TableRules:
     """What the store's owner knows; any thread calls them."""
 
     name_if_kept: Callable[[NamespaceId], str]
-    """Returns the name of a topic that has the setting; empty for any other."""
+    """Returns the name of a topic that has ``keep_latest``; empty for any other."""
     admits: Callable[[NamespaceId, MsgHeader], bool] = lambda _topic, _header: True
     policies: Callable[[NamespaceId], str] = lambda _: ""
     """Returns a text that changes whenever `admits` may."""
@@ -83,9 +83,9 @@ class TopicTables:
     Any thread may call it; what reads or writes rows blocks, and raises `StoreError`.
 
     Args:
-        database: The store's.
-        gate: The store's.
-        config: The store's.
+        database: The store's database, which has the tables' rows.
+        gate: Admits the store's calls until it is shut.
+        config: The store's limits and times to live.
         parts: Returns the ledger, which a failed write replaces, and the enforced orders.
         opening: Differs for each opening of any store.
         read_only: Whether the database is another process's.
@@ -155,14 +155,14 @@ class TopicTables:
         self.rules = rules
 
     def expect(self) -> None:
-        """Note that some topic has the setting."""
+        """Note that some topic has ``keep_latest``."""
         self.in_use = True
 
     def __contains__(self, topic: NamespaceId) -> bool:
         return topic in self._tables
 
     def __iter__(self) -> Iterator[TopicTable]:
-        """Yield all, also those of topics that have lost the setting; reads no disk."""
+        """Yield all tables, also of topics that have lost ``keep_latest``; reads no disk."""
         return iter(list(self._tables.values()))
 
     def __len__(self) -> int:
@@ -200,7 +200,7 @@ class TopicTables:
         return table
 
     def note_off(self, table: TopicTable, now_ms: int, missed: bytes = b"") -> None:
-        """Note that a topic has lost the setting, and any message that its table misses."""
+        """Note that a topic has lost ``keep_latest``, and any message that its table misses."""
         self.fold(table, now_ms)  # the new keys that came with the setting still count
         with self.appending, table.lock:
             state = table.state
@@ -398,7 +398,7 @@ class TopicTables:
         return table.may_cut
 
     def trim(self, table: TopicTable, now_ms: int) -> None:
-        """Cut some entries of which less is replaced."""
+        """Cut some entries of which less than half is replaced."""
         with self._step(table, now_ms) as upkeep:
             table.trimmed_bytes = upkeep.cut(rows.STALE)
             table.trimmed_ms = now_ms

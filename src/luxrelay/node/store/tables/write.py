@@ -237,7 +237,7 @@ class TableWrite:
     # Merging.
 
     def commit(self) -> None:
-        """Write it; not yet durable."""
+        """Write the changed rows and the table's state in one batch; not yet durable."""
         table, state, batch = self._table, self.state, self._batch
         for run in self._runs.values():
             self._add(run.items())
@@ -281,7 +281,7 @@ class TableWrite:
                 yield prefix + name, after.encode()
 
     def _deletions_among(self, records: list[_Record]) -> list[_Record]:
-        """Return those that a table without its setting takes of a key that it lacks.
+        """Return those that a table without ``keep_latest`` takes of a key that it lacks.
 
         The key's value may still be in a log when the setting returns, and its deletion evicted.
         """

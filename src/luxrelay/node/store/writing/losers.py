@@ -8,7 +8,7 @@ from luxrelay.node.store.writing.batch import PendingWrite, is_final
 
 
 class LoserWrite(PendingWrite):
-    """Can also add to the displaced messages, which changes no slot."""
+    """A write batch that can also store a message as displaced, which changes no slot."""
 
     def keep(self, message: IncomingMessage, now_ms: int) -> bool:
         """Keep a message whose slot has another content; False if nothing of it is new."""

@@ -75,7 +75,7 @@ class UncheckedRows:
     """The period in which the messages have arrived."""
 
     def only(self, spans: Sequence[Span]) -> UncheckedRows:
-        """Return some of them."""
+        """Return the unchecked rows narrowed to ``spans``."""
         if not spans:
             return UncheckedRows()
         lanes = {span.namespace.hex() for span in spans}

@@ -77,7 +77,7 @@ class UncheckedFile:
         return self._rows
 
     def save(self, logged: Offsets, rows: UncheckedRows) -> None:
-        """Replace them, under the newest offset in the checkpoint."""
+        """Replace the saved unchecked rows, under the newest offset in the checkpoint."""
         former = self._logged
         if rows == self._rows and former in (None, logged):
             return

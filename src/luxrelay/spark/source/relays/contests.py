@@ -80,7 +80,7 @@ class Contest:
 
 
 class Contests:
-    """Follows the relays' lists; a poll asks only for what has changed.
+    """Collects contests from the relays' lists of displaced messages; it polls for changes.
 
     With ``held`` it also has the expired contests that relays keep for the hand-off. A stream must
     not ask for those: it forgets a contest when that expires, and would take it for a new one.

@@ -14,7 +14,7 @@ _QUIET_SHARE: Final = 4
 
 
 class IdlePace:
-    """Follows the plannings of one stream; ``now`` is in monotonic seconds."""
+    """Lengthens the pause between an idle stream's polls; ``now`` is in monotonic seconds."""
 
     def __init__(self) -> None:
         self._quiet_since: float | None = None

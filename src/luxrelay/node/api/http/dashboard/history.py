@@ -33,7 +33,7 @@ _RECORD_BYTES: Final = 256
 
 
 def history_route(relay: Relay, bound_network: str) -> Route:
-    """Return the route; tokens and limits apply as they do to ``/v1/history``."""
+    """Return ``GET /dashboard/history``; tokens and limits apply as they do to ``/v1/history``."""
 
     def encode(found: HistoryAnswer, fitness: Fitness, *, is_encrypted: bool) -> Response:
         messages, cursor, size_bytes = [], found.page.next_cursor.hex(), 0

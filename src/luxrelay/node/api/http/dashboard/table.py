@@ -24,7 +24,7 @@ LISTED_BYTES_MAX: Final = 4096
 
 
 def table_route(relay: Relay, bound_network: str) -> Route:
-    """Return the route; tokens and limits apply as they do to ``/v1/table``."""
+    """Return ``GET /dashboard/table``; tokens and limits apply as they do to ``/v1/table``."""
 
     def records(found: TableAnswer, bytes_max: int | None) -> Iterator[dict[str, Any]]:
         for entry in found.page.entries:

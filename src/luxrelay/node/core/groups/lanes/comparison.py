@@ -166,7 +166,8 @@ def _arrivals(
 ) -> list[ContentId]:
     """Return the contents of one slot that have arrived since a time.
 
-    Its first content is left out: a group that has passed the slot has had that one.
+    Without ``with_first``, a content that came before all others is left out: a group that has
+    passed the slot has had that one.
     """
     times = {x.header.content_id: x.received_at for x in store.get_contents(ids, now_ms)[0]}
     times |= {x: entry.received_at for x in ids if (entry := store.losers.entry(x, now_ms))}

@@ -16,7 +16,9 @@ ROWS_MAX: Final = 4096
 
 
 class QueueRelease:
-    """Knows only what is on the disk, so that a crash cannot reopen a deleted job.
+    """Works out which sequences of each lane a group lets its queue delete.
+
+    It uses only the group's saved state, so that a crash cannot reopen a deleted job.
 
     Args:
         on_disk: `WaitingDriver.saved_seqs`.
