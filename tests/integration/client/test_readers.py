@@ -51,6 +51,7 @@ class Firms:
             (self.folder / f"{name}.pub").write_text(f"0x{key.public_field.hex()}\n")
         self.owner = sender_address(self.keys["owner"].public_field).hex()
         node.sections["node"]["operator_keys"] = [self.keys["operator"].public_field.hex()]
+        node.sections["node"]["erase_keys"] = node.sections["node"]["operator_keys"]
         node.sections["node"] |= {"packs": True, "pack_format": 2}
         node.sections |= {"limits": {}, "gateway": {"listen": "127.0.0.1:0"}}
         node.tables = '[[namespace]]\npattern = "/test/**"\nkeep_latest = true\n'
@@ -296,6 +297,40 @@ def test_a_dead_letter_and_its_error_open_only_for_readers(firms, orders, capsys
         again = jobs.receive(PATIENCE_S)
         assert again.text == f"{NAME} second"
         again.ack()
+
+
+def test_the_rest_of_a_pack_opens_after_a_record_key_is_erased(firms, orders, eventually):
+    with firms.client("shop", orders, pack=True) as shop:
+        for n in range(40):
+            shop.send(orders, f"{NAME} {n}", key=f"o-{n % 2}", attributes={"n": str(n)})
+    assert (
+        firms.run("erase", "--topic", orders, "--record-key", "o-0", "--yes", key="operator") == 0
+    )
+    kept = [(f"{NAME} {n}", {"n": str(n)}) for n in range(1, 40, 2)]
+    with firms.client("carrier", orders) as carrier:
+        eventually(
+            lambda: [(x.text, x.attributes) for x in carrier.history(orders).messages] == kept
+        )
+        messages = received(carrier.subscribe(orders), len(kept))
+    assert [(each.text, each.attributes) for each in messages] == kept
+    assert MessageProof.decode(messages[-1].proof(disclose=True)).disclosed().text == kept[-1][0]
+
+
+def test_a_worker_that_is_removed_while_it_waits_fails_no_job(firms, orders):
+    group = Group("billing", max_attempts=1)
+    with firms.client("shop", orders) as shop, firms.client("carrier", orders) as carrier:
+        jobs = carrier.subscribe(orders, group=group)
+        shop.publish(orders, "before", id="1")
+        jobs.receive(PATIENCE_S).ack()
+        assert firms.readers("remove", orders, "carrier") == 0
+        shop.publish(orders, "before", id="1")  # a repeat, although its ciphertext differs
+        shop.publish(orders, "after", id="2")
+        with pytest.raises(DecryptionError, match="removed"):
+            jobs.receive(PATIENCE_S)
+    with firms.client("owner", orders) as owner:
+        job = owner.subscribe(orders, group=group).receive(PATIENCE_S)
+        assert (job.text, job.attempt) == ("after", 1)
+        job.ack()
 
 
 def test_a_caller_that_is_no_reader_gets_an_encrypted_reply(firms, orders):
