@@ -431,8 +431,8 @@ _ENTRIES: Final = (
     ErrorEntry(
         "decryption.unknown_key",
         "The record belongs to a version of the owner's policy that no relay shows.",
-        "List more relays, or read again later; if `luxrelay policy show` lists a lost version, "
-        "the owner repeats the last `luxrelay readers` command.",
+        "Check the owner's address, or list more relays; if `luxrelay policy show` lists a lost "
+        "version, the owner repeats the last `luxrelay readers` command.",
     ),
     ErrorEntry(
         "decryption.damaged",

@@ -30,7 +30,7 @@ from luxrelay.client.client import Client
 from luxrelay.client.config import PublisherConfig
 from luxrelay.client.core.requests.caller import TIMEOUT_S
 from luxrelay.client.core.senders import addresses
-from luxrelay.errors import UsageError
+from luxrelay.errors import PublishError, UsageError
 
 
 def register(commands: SubParsers) -> None:
@@ -107,14 +107,18 @@ def _run(arguments: argparse.Namespace) -> int:
         ) as client,
     ):
         wanted = {"responders": arguments.responder, "reply_topic": arguments.reply_topic}
-        reply = client.request(
-            arguments.topic,
-            payload,
-            arguments.wait_s,
-            ciphertext=ciphertext,
-            attributes=attributes,
-            **wanted,
-        )
+        try:
+            reply = client.request(
+                arguments.topic,
+                payload,
+                arguments.wait_s,
+                ciphertext=ciphertext,
+                attributes=attributes,
+                **wanted,
+            )
+        except PublishError as error:
+            error.hint = error.hint.replace("--owner", "--topic-owner")  # the other is the replies'
+            raise
     if arguments.raw:
         sys.stdout.buffer.write(reply.payload)
     elif arguments.json:

@@ -169,6 +169,17 @@ def test_a_running_sender_and_reader_follow_changes_of_the_readers(firms, orders
         assert resumed.receive(PATIENCE_S).text == f"{NAME} 3"
 
 
+def test_an_open_client_reads_the_past_as_soon_as_it_is_given(firms, orders):
+    with firms.client("shop", orders) as shop:
+        shop.publish(orders, NAME, key="o-1")
+    assert firms.readers("add", orders, "insurer") == 0
+    with firms.client("insurer", orders) as first, firms.client("insurer", orders) as second:
+        assert first.history(orders).messages == second.history(orders).messages == []
+        assert firms.readers("add", orders, "insurer", "--past") == 0
+        assert first.subscribe(orders).receive(PATIENCE_S).text == NAME
+        assert second.get(orders, "o-1").text == NAME
+
+
 def test_the_relay_refuses_a_replaced_key_at_once_but_not_a_repeated_command(firms, orders):
     before = firms.policy(orders)
     assert firms.publish_raw(orders, encrypted_for(before, orders, b"a"), before).stored
@@ -183,6 +194,18 @@ def test_the_relay_refuses_a_replaced_key_at_once_but_not_a_repeated_command(fir
 def test_a_sender_without_the_owner_is_told_what_to_give(firms, orders, options):
     with firms.client("shop", **options) as shop, pytest.raises(PublishError, match="owners="):
         shop.publish(orders, NAME)
+
+
+def test_the_command_for_requests_names_its_own_option(firms, orders, capsys):
+    assert firms.run("request", orders, NAME, "--wait-s", str(PATIENCE_S), key="shop") != 0
+    assert "--topic-owner ADDRESS" in capsys.readouterr().err
+
+
+def test_a_topic_whose_messages_were_deleted_can_be_encrypted(firms, topic, eventually):
+    with firms.client("shop") as shop:
+        shop.publish(topic, "public")
+    assert firms.run("topic", "delete", topic, "--yes", key="operator") == 0
+    eventually(lambda: firms.readers("add", topic, "carrier") == 0, every_s=0.2)
 
 
 def test_a_sender_takes_no_missing_policy_for_a_plain_one(firms, topic):
@@ -416,6 +439,7 @@ def test_the_commands_refuse_what_cannot_work(firms, orders, capsys):
         "has messages in clear text": lambda: firms.readers("add", f"{orders}/clear", "carrier"),
         "is not encrypted": lambda: firms.readers("remove", f"{orders}/new", "carrier"),
         "another owner": lambda: firms.readers("add", orders, "insurer", key="carrier"),
+        "a pattern has no readers": lambda: firms.readers("add", "/test/**", "carrier"),
         "is no reader": lambda: firms.readers("remove", orders, "insurer"),
         "owner cannot be removed": lambda: firms.readers("remove", orders, "owner"),
         "address is not enough": lambda: firms.run(

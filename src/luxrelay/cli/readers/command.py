@@ -19,6 +19,7 @@ from luxrelay.bus.policies.owner_policy import OwnerPolicy
 from luxrelay.bus.policies.policy_chain import CHAIN_BYTES_MAX
 from luxrelay.bus.policies.signed_policy import SignedPolicy
 from luxrelay.bus.policy import Identity, IdentityType, NamespacePolicy, WritersMode
+from luxrelay.bus.topics.patterns import looks_like_pattern
 from luxrelay.cli.options.arguments import (
     SubParsers,
     add_command,
@@ -183,6 +184,8 @@ def _change(
     arguments: argparse.Namespace, edit: Callable[[ReaderChange, NamespacePolicy], NamespacePolicy]
 ) -> int:
     """Sign the next version if anything changes, and see that the relays have it in force."""
+    if looks_like_pattern(arguments.topic):
+        raise UsageError("a pattern has no readers", where=arguments.topic, hint="name one topic")
     topic = topic_namespace(checked_topic(arguments.topic))
     owner = open_key(arguments.key, arguments.passphrase_file)
     _reader(owner.public_field, str(arguments.key))

@@ -64,7 +64,7 @@ class TopicRelays:
         if (answer := self._policy_at(client)) is None:
             return
         if not answer["versions"]:
-            self.has_messages |= any(each.latest_seq for each in client.heads(self._topic))
+            self.has_messages |= any(each.messages for each in client.heads(self._topic))
             return
         self.has_policy = True
         known = verified_policy({url: client}, self._topic, self._owner)

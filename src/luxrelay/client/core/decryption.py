@@ -143,8 +143,7 @@ class Decryption[Port: LaneRelay]:
         """Learn whatever could change the failures."""
         core = self._core
         if (watch := core.owners.get(parent)) is not None:
-            is_earlier = all(each.reason == "earlier" for each in source.failures.values())
-            await watch.refresh(-math.inf if is_earlier else since)
+            await watch.refresh(since)
             while waits and watch.awaited() and self._may_lack_key(source, watch):
                 await watch.refresh(core.runtime.now())
         if watch is None or watch.policy.newest is None:
@@ -195,6 +194,14 @@ def _judge_keys(source: MessageSource, secrets: TopicSecrets, watch: PolicyWatch
                 source.failures[index] = DecryptionError.of("damaged")
         elif is_later and name and name not in secrets.by_id:
             source.failures[index] = DecryptionError.of("unknown_key")
+
+
+def is_from_before(source: MessageSource) -> bool:
+    """Return whether all its failures are of records from before the reader was added.
+
+    A long backlog of those needs only one question to the relays, made at the first of them.
+    """
+    return all(each.reason == "earlier" for each in source.failures.values())
 
 
 def refusals_of(source: MessageSource, indexes: list[int]) -> list[Refused]:

@@ -222,6 +222,8 @@ class Holdings:
             if not lease.has_records and lease.source and lease.source.is_pack:
                 which = f"record {index} failed, and no later one of its pack ran"
                 error = f"{which}: {error}"[:ERROR_CHARS_MAX] if error else which
+            if error and lease.source:
+                error = lease.source.reported_error(index, id_of(job), error)
             self.reports.failures.append(FailedJob(id_of(job), delay_ms, error))
             self._wake.from_thread()
 

@@ -7,7 +7,7 @@ from typing import Any, Final, Protocol
 
 from luxrelay.base.parsing.text import clean
 from luxrelay.bus.model.groups import ERROR_CHARS_MAX
-from luxrelay.client.core.groups.lease import LeasedJob, id_of
+from luxrelay.client.core.groups.lease import LeasedJob
 from luxrelay.client.core.message import DONE, BoundMessage
 from luxrelay.client.group import milliseconds
 
@@ -73,9 +73,7 @@ class Job(BoundMessage):
 
     def nak(self, delay_s: float = 0.0, error: str = "") -> Awaitable[None]:
         """See `TopicMessage.nak`."""
-        self._handle.holdings.fail(
-            self._leased, milliseconds(delay_s, "delay_s"), self._reported(error)
-        )
+        self._handle.holdings.fail(self._leased, milliseconds(delay_s, "delay_s"), _short(error))
         return DONE
 
     def in_progress(self) -> Awaitable[None]:
@@ -85,11 +83,8 @@ class Job(BoundMessage):
 
     def reject(self, error: str = "") -> Awaitable[None]:
         """See `TopicMessage.reject`."""
-        self._handle.holdings.fail(self._leased, None, self._reported(error))
+        self._handle.holdings.fail(self._leased, None, _short(error))
         return DONE
-
-    def _reported(self, error: object) -> str:
-        return self._source.reported_error(self.index, id_of(self._leased), _short(error))
 
     def _release(self, delay_s: float = 0.0) -> None:
         """Give it back without an attempt, to be delivered again after a delay."""

@@ -45,7 +45,7 @@ from luxrelay.client.core.activity import (
 )
 from luxrelay.client.core.backoff import WAIT_S
 from luxrelay.client.core.client import ClientCore
-from luxrelay.client.core.decryption import refusal_of
+from luxrelay.client.core.decryption import is_from_before, refusal_of
 from luxrelay.client.core.event_log import summarize
 from luxrelay.client.core.firms import RelayMemory
 from luxrelay.client.core.groups.connector import GroupConnector, JoinedStream
@@ -140,6 +140,8 @@ class GroupMember(Activity):
         self._link: JoinedStream | None = None
         self._lost: Disconnection | None = None
         self._packs = KeptPacks()
+        self._earlier_at = math.inf
+        """When the first record from before the reader's time had arrived."""
         self._denial: DecryptionError | None = None
         """Why it cannot read the group's jobs."""
         self.ack_wait_s = WAIT_S
@@ -353,8 +355,8 @@ class GroupMember(Activity):
         message = self._topics.checked(job.message)
         try:
             await self._owners.settle([message], arrived_at)
-        except DecryptionError as error:
-            self._denial = error
+        except DecryptionError as denial:
+            self._denial = denial
             self.holdings.pause()
             self._reports.releases |= dict.fromkeys(map(id_of, Lease(job, arrived_at).jobs()), 0)
             return True
@@ -402,6 +404,8 @@ class GroupMember(Activity):
     async def _settle(self, lease: Lease, source: MessageSource) -> None:
         """Take the jobs that do not decrypt out of a lease, and let the others begin."""
         since = self._runtime.now() - (self._monotonic() - lease.arrived_at)
+        if is_from_before(source):
+            since = self._earlier_at = min(self._earlier_at, since)
         try:
             await self._core.decryption.settle(source, lease.message.parent, since, waits=True)
         except DecryptionError as denial:

@@ -11,6 +11,7 @@ the same way, but never moves its lane: the gap that follows it does.
 *Other changes* of the position wait in the same queue, behind the events that report them.
 """
 
+import math
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
@@ -22,7 +23,7 @@ from luxrelay.bus.model.events import Beyond, Missed
 from luxrelay.bus.seq_ranges import SeqRanges, inside, of_seqs, union
 from luxrelay.client.core.activity import Receiving
 from luxrelay.client.core.client import ClientCore
-from luxrelay.client.core.decryption import refusals_of
+from luxrelay.client.core.decryption import is_from_before, refusals_of
 from luxrelay.client.core.message import MessageSource, TopicMessage, content_of
 from luxrelay.client.core.ports import ReadRelay
 from luxrelay.client.core.reader.actions import Passed
@@ -90,6 +91,8 @@ class SubscriberDelivery:
         self.unopened: tuple[Message, MessageSource] | None = None
         """The first of the queue, if `settle_unopened` has to precede `take_first`."""
         self._settled: tuple[Message, MessageSource] | None = None
+        self._earlier_at = math.inf
+        """When the first record from before the reader's time had arrived."""
         self._asked: tuple[Queued | None, float] = None, 0.0
         """The last event of the queue when the relays were asked for keys, and that time."""
 
@@ -158,6 +161,8 @@ class SubscriberDelivery:
         # One question serves all that was queued then, or a flood would cost one for each message.
         if self._queue and not any(each is last for each in self._queue):
             last, since = self._asked = self._queue[-1], self._core.runtime.now()
+        if is_from_before(source):
+            since = self._earlier_at = min(self._earlier_at, since)
         try:
             await self._core.decryption.settle(source, message.parent, since, waits=True)
         except DecryptionError:
