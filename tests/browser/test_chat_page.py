@@ -30,8 +30,9 @@ from tests.integration.gateway.end_users import Issuer
 
 import luxrelay
 from luxrelay import Client
-from luxrelay.bus import MsgHeader, SigningKey, topic_namespace
+from luxrelay.bus import MsgHeader, SigningKey, sender_address, topic_namespace
 from luxrelay.client import LaneSigner
+from luxrelay.keyfile import read_or_create
 from luxrelay.node.core.access.tokens import TokenFile
 from luxrelay.node.folder import DataFolder
 from luxrelay.node.store import IncomingMessage, PutOutcome, RelayStore, RelayStoreConfig
@@ -471,3 +472,42 @@ def test_verified_names_through_tls_while_a_relay_is_killed(
         for tab in tabs:
             lines = shown(tab, "a: only a claim")
             assert lines == [["a", "before"], ["a", "after"], ["b", "a: only a claim"]]
+
+
+def test_a_page_reads_and_writes_an_encrypted_topic(
+    reader: Reader, browser: Any, tmp_path: Path
+) -> None:
+    """With the browser's own ciphers and the store's signing key; the dashboard has no text."""
+    topic, owner_file = "/chat/1/private", tmp_path / "owner.pem"
+    owner = read_or_create(owner_file)
+    (token,) = re.findall(r"lrt_[\w-]+", reader.type(f"{NEW_TOKEN}-2 --topic {topic}"))
+    owners = {topic: sender_address(owner.public_field).hex()}
+    open_chat(browser, reader.address())
+    public_field = browser.evaluate(
+        f"""(async () => {{
+          const lux = await import("./node_modules/luxrelay/dist/luxrelay.min.js");
+          const relay = lux.connect("{reader.gateway}", "{token}", {{ timeoutMs: 120000 }});
+          const store = lux.browserStore("private");
+          window.client = new lux.Client(relay, {{ store, owners: {json.dumps(owners)} }});
+          return (await lux.storedKey(store)).publicField.toHex();
+        }})()"""
+    )
+    reader.type(f"luxrelay readers add {topic} {public_field} --key {owner_file} --wait-s 120")
+
+    with Client(reader.gateway, token, key=owner, owners=owners) as client:
+        client.publish(topic, "a secret of Python", attributes={"to": "page"})
+        browser.evaluate(
+            f"""void (async () => {{
+              const {{ text, attributes }} = await (await client.subscribe("{topic}")).receive();
+              await client.publish("{topic}", `${{attributes.to}} got ${{text}}`);
+            }})().then(() => "sent", String).then((outcome) => (window.outcome = outcome))"""
+        )
+        browser.until("window.outcome !== undefined", 120)
+        assert browser.evaluate("outcome") == "sent"
+        assert client.history(topic).messages[-1].text == "page got a secret of Python"
+
+    browser.open(f"http://{reader.gateway}/#topic={topic}", dark=False)
+    browser.until("document.querySelectorAll('#history li').length === 2", 120)
+    text = browser.evaluate("document.querySelector('#topic').innerText")
+    assert ("This topic is encrypted" in text, text.count("Encrypted, ")) == (True, 2)
+    assert "secret" not in text
