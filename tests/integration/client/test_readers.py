@@ -432,10 +432,20 @@ def test_the_relay_refuses_a_version_that_would_lose_the_keys(firms, orders, mis
         client.publish_policy(name, [document.signed_by(firms.keys["owner"]).encode()])
 
 
+def test_the_saved_policy_is_always_the_first(firms, orders, tmp_path):
+    assert firms.readers("add", orders, "insurer", "--save", str(tmp_path / "policy")) == 0
+    saved = SignedPolicy.decode(bytes.fromhex((tmp_path / "policy").read_text()[2:]))
+    assert (saved.policy.version, firms.policy(orders).version) == (1, 2)
+
+
 def test_the_commands_refuse_what_cannot_work(firms, orders, capsys):
     with firms.client("shop") as shop:
         shop.publish(f"{orders}/clear", "public")
+    assert firms.publish_raw(orders, lambda _: b"of anybody").stored
     mistakes = {
+        "refuse the stored records": lambda: firms.readers(
+            "add", orders, "carrier", "--writer", "11" * 20
+        ),
         "has messages in clear text": lambda: firms.readers("add", f"{orders}/clear", "carrier"),
         "is not encrypted": lambda: firms.readers("remove", f"{orders}/new", "carrier"),
         "another owner": lambda: firms.readers("add", orders, "insurer", key="carrier"),

@@ -55,6 +55,10 @@ def trade(tmp_path, monkeypatch, capsys):
         yield made
 
 
+def received(subscriber, count):
+    return {subscriber.receive(PATIENCE_S).text for _ in range(count)}
+
+
 def test_a_busy_sender_loses_and_repeats_nothing(trade):
     sent, stop = [], threading.Event()
 
@@ -96,11 +100,13 @@ def test_a_removal_that_lost_to_another_command_is_repaired_by_the_next(trade, e
     for urls in (first, second):
         with trade.connection(urls).client() as relay:
             eventually(lambda: relay.policy(topic_namespace(TOPIC))["rivals"])
+    with trade.client("owner") as owner, pytest.raises(DecryptionError) as caught:
+        received(owner.subscribe(TOPIC), 2)
+    assert caught.value.reason == "unknown_key"
 
     assert trade.readers("add", "insurer") == 0
     with trade.client("owner") as owner:
-        reader = owner.subscribe(TOPIC)
-        texts = {reader.receive(PATIENCE_S).text for _ in range(2)}
+        texts = received(owner.subscribe(TOPIC), 2)
     assert texts == {"at the first", "at the second"}
     with trade.client("carrier") as carrier, pytest.raises(DecryptionError, match="removed"):
         carrier.subscribe(TOPIC).receive(PATIENCE_S)

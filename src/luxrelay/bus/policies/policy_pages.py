@@ -8,11 +8,14 @@ cursor begins again, so a reader polls with its last cursor, and usually gets no
 
 import hashlib
 from collections.abc import Callable, Container, Mapping, Sequence
+from contextlib import suppress
 from itertools import pairwise
 from typing import Final, NamedTuple
 
+from luxrelay.bus.encryption.keyring import Keyring
 from luxrelay.bus.header import NamespaceId
 from luxrelay.bus.policies.policy_chain import Document, PolicyChain
+from luxrelay.errors import PolicyError
 
 _MARK_BYTES: Final = 18
 _NODE: Final = b"\xff\xff"
@@ -70,7 +73,19 @@ def page_of(chain: PolicyChain | None, cursor: bytes) -> PolicyPage:
 def _deciding_versions(chain: PolicyChain) -> Sequence[Document]:
     *earlier, newest = chain.versions
     changes = (b for a, b in pairwise(earlier) if a.record.policy.owner != b.record.policy.owner)
-    return [*changes, newest]
+    return [*changes, *_with_lost_keys(chain), newest]
+
+
+def _with_lost_keys(chain: PolicyChain) -> list[Document]:
+    """Return the rivals with a topic key that the newest version lacks.
+
+    A reader would otherwise take the records for such a key for damaged ones, and pass them.
+    """
+    with suppress(PolicyError):  # of a malformed keyring
+        if chain.rivals and (newest := Keyring.of(chain.records[-1].policy)):
+            keyrings = ((each, Keyring.of(each.record.policy)) for each in chain.rivals)
+            return [each for each, own in keyrings if own and own.keys.keys() - newest.keys.keys()]
+    return []
 
 
 def _mark(sent: Sequence[Document]) -> bytes:

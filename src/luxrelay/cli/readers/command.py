@@ -7,6 +7,7 @@ from contextlib import ExitStack
 from copy import copy
 from dataclasses import replace
 from functools import reduce
+from pathlib import Path
 from typing import Final
 
 from luxrelay.base.os.files import write_whole
@@ -16,7 +17,7 @@ from luxrelay.bus.encryption.keyring import Keyring
 from luxrelay.bus.encryption.keys import reader_public_key
 from luxrelay.bus.policies.authorization import identity_access
 from luxrelay.bus.policies.owner_policy import OwnerPolicy
-from luxrelay.bus.policies.policy_chain import CHAIN_BYTES_MAX
+from luxrelay.bus.policies.policy_chain import CHAIN_BYTES_MAX, Version
 from luxrelay.bus.policies.signed_policy import SignedPolicy
 from luxrelay.bus.policy import Identity, IdentityType, NamespacePolicy, WritersMode
 from luxrelay.bus.topics.patterns import looks_like_pattern
@@ -96,7 +97,7 @@ def register(commands: SubParsers) -> None:
         "--save",
         type=local_path,
         metavar="FILE",
-        help="write the signed policy to FILE; a partner's operator needs the first one",
+        help="write the policy's first version to FILE, which a partner's operator needs",
     )
     add.add_argument(
         "--operator-key",
@@ -197,6 +198,13 @@ def _change(
         change = ReaderChange(topic, owner, Keyring.of(before))
         change.keep_lost(filter(None, (Keyring.of(x.record.policy) for x in relays.versions)))
         policy = edit(change, before)
+        if relays.has_messages and policy.writers_mode is not before.writers_mode:
+            raise UsageError(
+                "with a first list of writers, readers would refuse the stored records of others",
+                where="--writer",
+                hint="sign that version with `luxrelay policy sign`, and keep those records with "
+                "`luxrelay policy close`",
+            )
         documents = [] if newest is None else [newest]
         if change.has_changed or policy != before:
             document = SignedPolicy(
@@ -210,8 +218,7 @@ def _change(
             )
             documents.append(document.signed_by(owner))
         if (path := getattr(arguments, "save", None)) is not None:
-            with file_errors(path, "the policy"):
-                write_whole(path, f"0x{documents[-1].encode().hex()}\n".encode())
+            _save_first(path, documents[0] if newest is None else relays.first)
         is_spread = True
         if newest is None:
             is_spread = _give_first(arguments, relays, documents[0])
@@ -220,6 +227,15 @@ def _change(
         is_in_force = relays.await_in_force(documents[-1], arguments.wait_s)
     _print(arguments, documents[-1].policy)
     return 0 if is_in_force and is_spread else 1
+
+
+def _save_first(path: Path, first: SignedPolicy | Version | None) -> None:
+    """Write the first version: a partner that began with a later one would refuse older records."""
+    if first is None:
+        what = "no relay shows a first version that this key has signed"
+        raise UsageError(what, where="--save", hint="ask the topic's first owner for it")
+    with file_errors(path, "the policy"):
+        write_whole(path, f"0x{first.encode().hex()}\n".encode())
 
 
 def _with_keyring(policy: NamespacePolicy, change: ReaderChange, version: int) -> NamespacePolicy:

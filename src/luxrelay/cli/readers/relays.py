@@ -36,6 +36,8 @@ class TopicRelays:
         self.answering: dict[str, RelayClient] = {}
         self.versions: list[Version] = []
         """Each relay's newest version, and those that have lost there."""
+        self.first: Version | None = None
+        """The version with which a relay's chain begins, if this owner has signed it."""
         self.has_policy = self.has_messages = False
         self.network = ""
         self.time_ms = time.time_ns() // 1_000_000
@@ -57,17 +59,24 @@ class TopicRelays:
                 self.answering[url] = client
                 times += filter(None, [limits.time_ms])
         if fault is not None and 2 * len(self.answering) < len(clients):
+            fault.hint = (
+                "half of the listed relays must answer, since the others may have a newer version "
+                "of the policy; start them, and leave out only those that are lost for good"
+            )
             raise fault
         self.time_ms = min(times, default=self.time_ms)
 
     def _read(self, url: str, client: RelayClient) -> None:
         if (answer := self._policy_at(client)) is None:
             return
+        self.has_messages |= any(each.messages for each in client.heads(self._topic))
         if not answer["versions"]:
-            self.has_messages |= any(each.messages for each in client.heads(self._topic))
             return
         self.has_policy = True
         known = verified_policy({url: client}, self._topic, self._owner)
+        if (digits := answer.get("firstDocument")) and self.first is None:
+            alone = OwnerPolicy(known.topic, known.named)
+            self.first = alone.merged([from_hex(digits)], self.network).newest
         self.versions += filter(None, [known.newest, *self._rivals(known, answer)])
 
     def _rivals(self, known: OwnerPolicy, answer: Mapping[str, Any]) -> Iterator[Version | None]:

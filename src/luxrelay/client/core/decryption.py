@@ -192,7 +192,7 @@ def _judge_keys(source: MessageSource, secrets: TopicSecrets, watch: PolicyWatch
         if name in secrets.earlier:
             if is_newest and name not in secrets.by_id:
                 source.failures[index] = DecryptionError.of("damaged")
-        elif is_later and name and name not in secrets.by_id:
+        elif name and name not in secrets.by_id and (is_later or name in watch.key_ids):
             source.failures[index] = DecryptionError.of("unknown_key")
 
 

@@ -11,6 +11,7 @@ from typing import Any, Final
 from luxrelay.base.parsing.wire import to_hex
 from luxrelay.bus import Code, NamespaceId, topic_namespace
 from luxrelay.bus.answers import Head
+from luxrelay.bus.encryption.keyring import has_keyring
 from luxrelay.bus.model.fitness import Service
 from luxrelay.bus.model.history import HISTORY_LIMIT_DEFAULT
 from luxrelay.bus.policies.policy_json import policy_to_json
@@ -361,6 +362,7 @@ def policies_json(found: Policies) -> dict[str, Any]:
             for origin, records in (("configured", found.configured), ("received", found.received))
             for each in records
         ],
+        **_first_document(found.configured),
         "rivals": [_version_json(x) | {"document": to_hex(x.document)} for x in found.rivals],
         "closures": [
             {"policyHash": to_hex(each.policy_hash), "messages": len(each.listed)}
@@ -376,6 +378,12 @@ def policies_json(found: Policies) -> dict[str, Any]:
             for each in found.retirements
         ],
     }
+
+
+def _first_document(configured: Sequence[PolicyRecord]) -> dict[str, str]:
+    """Return the first version of an encrypted topic, of which its owner may keep no file."""
+    is_wanted = configured and has_keyring(configured[0].policy)
+    return {"firstDocument": to_hex(configured[0].document)} if is_wanted else {}
 
 
 def _version_json(record: PolicyRecord) -> dict[str, Any]:

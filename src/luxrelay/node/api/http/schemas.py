@@ -529,7 +529,9 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "packFormat": {"type": "integer"},
             "compress": {"type": "boolean"},
             "retirements": list_of(_object({"address": bytes_in_hex(20), "messages": _COUNT})),
-        }
+            "firstDocument": _TEXT,
+        },
+        "firstDocument",
     ),
     "PolicyDocuments": _object(
         {"documents": list_of(_TEXT), "nextCursor": _TEXT, "hasMore": {"type": "boolean"}}
