@@ -156,7 +156,7 @@ class OwnerPolicies:
         network = self._options.bound_network or (votes[0][0] if votes else "")
         documents = dict.fromkeys(each for found in said.values() for each in found.documents)
         policy = self.policies[topic] = self.policies[topic].merged(documents, network)
-        unknown = OwnerPolicy(topic, policy.named)
+        unknown = OwnerPolicy(policy.topic, policy.named)
         if any(_is_encrypted(unknown.merged(each.documents, network)) for each in said.values()):
             self._encrypted.add(topic)
         # Advance only the cursors of relays of the chosen network. The others are asked for their
