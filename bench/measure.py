@@ -25,6 +25,7 @@ PARTS = {
     "shapes": ("client.shapes",),
     "release": ("client.release", "client.packs release"),
     "records": ("client.records",),
+    "encrypted": ("client.encrypted",),
     "keyed-jobs": ("client.keyed_jobs",),
     "packs": ("client.packs rates",),
     "payloads": ("client.payloads",),
@@ -65,7 +66,7 @@ PARTS = {
 ON_REQUEST = {
     "archive-spark", "archive-growth", "archive-stream", "footprint", "large-store",
     "spark-reads", "pipeline", "records", "release", "speedups", "store-size", "whole",
-    "beside-kafka", "keyed-jobs",
+    "beside-kafka", "keyed-jobs", "encrypted",
 }  # fmt: skip
 """Parts that are measured only when they are named: each takes about ten minutes or more."""
 TIMEOUT_S = 5_400

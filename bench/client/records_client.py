@@ -75,7 +75,7 @@ def send(job: SimpleNamespace) -> None:
         return
     topics, records = calls(job)
     key = "sender.pem" if job.options == "key-file" else vars(job).get("key_file")
-    with Client(job.relays, job.token, key=key) as client:
+    with Client(job.relays, job.token, key=key, owners=vars(job).get("owners")) as client:
         for topic in topics:
             client.send(topic, b"first")
         client.flush()
@@ -163,7 +163,8 @@ def read(job: SimpleNamespace) -> None:
     has_keys = job.options == "key-and-id"
     has_ids = job.options in {"id", "key-and-id"}
     has_attributes = job.options == "attributes"
-    with Client(job.relays, job.token) as client, measured():
+    reader = {"key": vars(job).get("reader_file"), "owners": vars(job).get("owners")}
+    with Client(job.relays, job.token, **reader) as client, measured():
         messages = islice(client.subscribe(topics[0]), 1, None)
         for (_, _, payload), message in zip(records, messages, strict=False):
             if (
