@@ -17,7 +17,7 @@ import { verifyEd25519, verifyEd25519Async } from "../dist/ed25519.js";
 import { encryptError } from "../dist/encryption/error-text.js";
 import { decodeKeyring, unlock } from "../dist/encryption/keyring.js";
 import { hpkeDecrypt } from "../dist/encryption/keys.js";
-import { opened, RecordDecryptor } from "../dist/encryption/records.js";
+import { opened, RecordDecryptor } from "../dist/encryption/record-cipher.js";
 import { decodeHeader, signHeader, verifyHeader } from "../dist/header.js";
 import { ArgumentError, PolicyError, RemoteError, SigningKey } from "../dist/index.js";
 import { laneOf, topicNamespace } from "../dist/namespace.js";

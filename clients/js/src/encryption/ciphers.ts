@@ -1,4 +1,4 @@
 /** All that `loadCiphers` loads. */
 
 export { decodeKeyring, unlock } from "./keyring.js";
-export { RecordDecryptor, RecordEncryptor } from "./records.js";
+export { RecordDecryptor, RecordEncryptor } from "./record-cipher.js";

@@ -21,7 +21,7 @@ import { addressOf } from "../schemes.js";
 import type { TopicSecrets } from "./keyring.js";
 import { loadCiphers } from "./load.js";
 import { isEncrypted } from "./marker.js";
-import type { Failure, RecordDecryptor } from "./records.js";
+import type { Failure, RecordDecryptor } from "./record-cipher.js";
 
 /** For so long after a version has started, relays admit headers that name the one before. */
 const GRACE_MS = 60_000;

@@ -17,7 +17,7 @@ import { ABSENT_RELAY } from "../owners/check.js";
 import { mayPass, type PolicyWatch } from "../owners/watch.js";
 import { sleep } from "../wait.js";
 import { loadCiphers } from "./load.js";
-import type { RecordEncryptor } from "./records.js";
+import type { RecordEncryptor } from "./record-cipher.js";
 
 /** Where a keyring of any format has the key for senders. */
 const PUBLIC_KEY = [1, 33] as const;

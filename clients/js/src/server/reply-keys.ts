@@ -5,7 +5,7 @@
 
 import { fromHex, toHex } from "../bytes.js";
 import { hpkeEncrypt, keyId, randomKey, secretKeyOf } from "../encryption/keys.js";
-import { RecordDecryptor, RecordEncryptor } from "../encryption/records.js";
+import { RecordDecryptor, RecordEncryptor } from "../encryption/record-cipher.js";
 import { topicNamespace } from "../namespace.js";
 
 /** The key of one call. */
