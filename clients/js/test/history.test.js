@@ -13,8 +13,9 @@ function room(t, count, padding = 0) {
   );
 }
 const textsOf = (messages) => messages.map(({ payload }) => Buffer.from(payload).toString());
-/** A new sender's message that is older than everything in `room`. */
-const fromSlowClock = (t) => signed(t, keyNumber(9), 1, "slow clock", { timestamp: Date.now() - 15_000 });
+/** A new sender's message that is older than all messages of a `room`, however late it is made. */
+const fromSlowClock = (t, [{ header }]) =>
+  signed(t, keyNumber(9), 1, "slow clock", { timestamp: header.timestamp - 5000 });
 
 test("pages come from a later relay if the first has nothing", async (t) => {
   await put(b, ...room(t, 3));
@@ -90,7 +91,7 @@ for (const kind of ["the last messages", "a time"]) {
     const texts = await take(subscriber, 1);
     network.stop(a);
     texts.push(...(await take(subscriber, 9)));
-    await put(b, fromSlowClock(t));
+    await put(b, fromSlowClock(t, messages));
 
     assert.deepEqual([...texts, ...(await take(subscriber, 1))], [...textsOf(messages.slice(-10)), "slow clock"]);
     assert.deepEqual(subscriber.eventsOf("gap"), []);
@@ -104,7 +105,7 @@ for (const kind of ["the last messages", "a time"]) {
     const texts = await take(first, 2);
     await first.ack();
     await first.close();
-    await put(a, fromSlowClock(t));
+    await put(a, fromSlowClock(t, messages));
 
     const second = await openSubscriber(t, options);
 
