@@ -27,7 +27,7 @@ from luxrelay.node.core.groups.jobs.dispatch import (
     MemberRecord,
 )
 from luxrelay.node.core.groups.jobs.open_jobs import OpenJobs
-from luxrelay.node.core.groups.jobs.records import BareLease, GroupJob
+from luxrelay.node.core.groups.jobs.records import BareLease, GroupJob, sent_ms
 from luxrelay.node.core.groups.jobs.rejoining import RejoiningLanes
 from luxrelay.node.core.groups.jobs.returning import ReturningMembers
 from luxrelay.node.core.groups.keys.order import EVERYTHING, NOTHING
@@ -424,6 +424,16 @@ class GroupMachine:
             self.repeats_ms = until_ms
             self.jobs.mark_repeats(until_ms)
         return is_news
+
+    def mark_early_acks(self) -> None:
+        """Mark the jobs that have run but wait for their turn, which no file or peer knows of."""
+        jobs, have_run = self.jobs, list[GroupJob]()
+        for content_id in jobs.key_order.early:
+            if (found := jobs.packs.find(content_id)) and found[0].unfinished >> found[1] & 1:
+                have_run.append(found[0].job)
+            elif job := jobs.get(content_id):
+                have_run.append(job)
+        self.mark_repeats(max((sent_ms(each.message) for each in have_run), default=0))
 
     def dead_lettered(self, job: GroupJob, now: float, *, fault: str) -> None:
         """Finish a job of ``dispatcher.dead`` if its dead letter is stored, or else retry later."""

@@ -108,6 +108,7 @@ class KeyDriver:
     def end(self) -> bool:
         """Record that the relay stops in good order; return whether that is to be saved."""
         self._has_ended = True
+        self._state.mark_early_acks()
         return self.before_dispatch(delivers=False)
 
     async def run(self) -> None:

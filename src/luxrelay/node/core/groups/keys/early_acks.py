@@ -5,6 +5,7 @@ again, and so must the acknowledged one, or the key would end with an old value.
 """
 
 from collections import OrderedDict
+from collections.abc import Iterator
 from typing import Final
 
 from luxrelay.bus import ContentId
@@ -25,6 +26,9 @@ class EarlyAcks:
 
     def __contains__(self, content_id: ContentId) -> bool:
         return content_id in self._until
+
+    def __iter__(self) -> Iterator[ContentId]:
+        return iter(self._until)
 
     def add(self, content_id: ContentId, now: float) -> None:
         """Remember a job's acknowledgement; beyond `UNREAD_MAX`, forget the oldest."""

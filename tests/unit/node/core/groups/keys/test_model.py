@@ -17,6 +17,10 @@ def test_histories_with_retries_keep_the_laws(count):
     assert not first_failure(RETRY_SEEDS[:count])
 
 
+def test_a_coordinator_that_stops_marks_what_was_acknowledged_before_its_turn():
+    assert not first_failure([38])
+
+
 @pytest.mark.slow
 def test_a_successor_waits_for_workers_that_return_after_their_relay():
     assert not first_failure([1, 1028], LateWorkersHistory)
