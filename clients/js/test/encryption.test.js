@@ -9,6 +9,7 @@ import { join } from "node:path";
 import { after, test } from "node:test";
 import { promisify } from "node:util";
 
+import { wrap } from "../dist/blob/envelope.js";
 import { MARKER } from "../dist/encryption/marker.js";
 import { DecryptionError, memoryStore, PolicyError } from "../dist/index.js";
 import { topicNamespace } from "../dist/namespace.js";
@@ -17,6 +18,7 @@ import { PYTHON, startRelay } from "./dev-relay.js";
 import {
   direct,
   eventually,
+  frameOf,
   keyNumber,
   loseRequest,
   Network,
@@ -158,6 +160,26 @@ test("only readers read", async (t) => {
     }
   });
 
+  await t.test("a header alone is not refused while the policy is hidden", async () => {
+    const network = new Network();
+    const { header } = signed(t, sender, 1, "x".repeat(148), { policyHash: "11".repeat(32) });
+    network.onFrame = (frame) => [typeof frame === "string" ? frame : frameOf({ header, payload: Buffer.of() }, 0)];
+    network.onRequest = (url) =>
+      url.includes("/policy/documents") ? Response.json({ documents: [], nextCursor: "" }) : undefined;
+    const deceived = clientOf(t, carrier, { connection: network.connect([relay]) });
+    const events = [];
+    const subscriber = await deceived.subscribe(topic, { onEvent: (event) => events.push(event.type) });
+    await assert.rejects(subscriber.receive(60_000), because("unknown_key"));
+    assert.ok(!events.includes("refused"));
+  });
+
+  await t.test("a table takes no deletion that does not decrypt", async () => {
+    await putRaw(t, 1, wrap(new Uint8Array(), { key: "o-1", deleted: true }));
+    await assert.rejects(reader.get(topic, "o-1"), because("damaged"));
+    const table = await reader.table(topic);
+    assert.throws(() => table.get("o-1"), because("damaged"));
+  });
+
   await t.test("a sender without the owner or its policy sends nothing", async () => {
     const network = new Network();
     const refused = (pattern) => (error) => error.cause instanceof PolicyError && pattern.test(error.message);
@@ -194,10 +216,11 @@ test("a change of readers", async (t) => {
   const leaving = await first.subscribe(topic);
   assert.deepEqual(await take(leaving, 1), ["one"]);
   const store = await leftOver(t, keyNumber(6), "left over");
+  const ending = await first.table(topic);
 
   await readers(t, "add", customs);
   await readers(t, "remove", carrier);
-  await writer.publish(topic, "two");
+  await writer.publish(topic, "two", { key: "new" });
   await clientOf(t, keyNumber(6), { store }).flush(topic);
 
   await assert.rejects(leaving.receive(60_000), because("removed"));
@@ -209,11 +232,47 @@ test("a change of readers", async (t) => {
     ["earlier"],
   );
   await assert.rejects(second.get(topic, "old"), because("earlier"));
-  const [old] = (await second.table(topic)).values();
-  assert.throws(() => old.text, because("earlier"));
+  const table = await second.table(topic);
+  assert.throws(() => new Map(table).get("old").text, because("earlier"));
+  await eventually(() => ending.incomplete.includes("has ended"));
+  assert.throws(() => ending.get("old"), because("removed"));
+  assert.throws(() => [...ending], because("removed"));
+  await readers(t, "add", customs, "--past");
+  await eventually(() => [...table.values()].every((each) => Object.keys(each).includes("payload")));
+  assert.equal(table.get("old").text, "one");
 
   await readers(t, "add", carrier, "--past");
   assert.deepEqual((await take(leaving, 2)).sort(), ["left over", "two"]);
+});
+
+const SIGN_RIVAL = `
+import sys
+from dataclasses import replace
+from pathlib import Path
+from luxrelay.bus.encryption.keyring import Keyring
+from luxrelay.bus.policies.signed_policy import SignedPolicy
+from luxrelay.keyfile import read_key_file
+lost, key = SignedPolicy.decode(bytes.fromhex(sys.argv[1])), read_key_file(Path(sys.argv[2]))
+keyring = Keyring.make(lost.namespace_id, [bytes(range(32))], {key.public_field: 0})
+rival = replace(lost, policy=keyring.put_into(replace(lost.policy, version=2)), activation_ms=int(sys.argv[3]))
+print(rival.signed_by(key).encode().hex())`;
+
+test("a record of a lost version stops a reader", async (t) => {
+  const topic = topicOf(t);
+  await readers(t, "add", carrier);
+  await clientOf(t, sender).publish(topic, "one");
+  const page = await (await fetched(`/v1/namespaces/${topicNamespace(topic)}/policy/documents`)).json();
+  const lost = page.documents[0].replace(/^0x/, "");
+  // A later version without that key, in whose time of grace the record is however slow the machine.
+  const words = ["-c", SIGN_RIVAL, lost, keyFile(owner), String(Date.now())];
+  const winner = (await promisify(execFile)(PYTHON, words)).stdout.trim();
+  const network = new Network();
+  network.onRequest = (url) =>
+    url.includes("/policy/documents") ? Response.json({ documents: [lost, winner], nextCursor: "" }) : undefined;
+
+  const reader = clientOf(t, owner, { connection: network.connect([relay]) });
+
+  await assert.rejects(reader.history(topic), because("unknown_key"));
 });
 
 test("groups and requests", async (t) => {

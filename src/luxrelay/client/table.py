@@ -62,7 +62,7 @@ class _Values(Mapping[str, TopicMessage]):
         if self._follower.merge.changed is None:
             hint = "open it with `async with`, or await it"
             raise ClientArgumentError("it is not open", where=self._follower.topic, hint=hint)
-        return self._follower
+        return self._follower.readable()
 
     def __getitem__(self, key: object) -> TopicMessage:
         """Return a key's newest record; raises `KeyError`, or its subclass `KeyErasedError`."""
@@ -125,7 +125,7 @@ class _Values(Mapping[str, TopicMessage]):
                 version = merge.values.get(key)
                 require_not_overwritten(merge, self._follower.topic, key)
                 return (
-                    Change(key, version[3]) if version else Change(key, None, self.is_erased(key))
+                    Change(key, version[3]) if version else Change(key, None, merge.is_erased(key))
                 )
         return None
 
@@ -187,7 +187,8 @@ class Table(BlockingForm[AsyncTable], _Values):
         super().__init__(inner, thread)
 
     def _current(self) -> TableFollower:
-        return self._inner._follower  # noqa: SLF001  after a fork nothing would keep it current
+        # The inner table is asked, because after a fork nothing would keep it current.
+        return self._inner._follower.readable()  # noqa: SLF001
 
     def changes(self, timeout_s: float | None = None) -> Iterator[Change]:
         """Yield the keys that change; see `AsyncTable.changes`."""

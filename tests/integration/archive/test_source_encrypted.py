@@ -208,6 +208,15 @@ def test_a_read_that_cannot_open_the_topic_fails(topic, reader, options, reason,
     assert topic.read(reader, **options, **visible).to_pylist() == [{"id": "1"}]
 
 
+def test_a_deletion_that_does_not_open_deletes_nothing(topic):
+    topic.send(b"", key="a", deleted=True)
+    topic.store(wrap(b"", MessageEnvelope(key="b", deleted=True)))
+
+    found = values(topic.read(READER, **WIDE), "key", "deleted", "payload")
+
+    assert found == [("a", True, b""), ("b", False, None)]
+
+
 def test_a_plain_topic_may_have_payloads_that_begin_as_encrypted_ones(topic):
     topic.send(b"one")
     topic.store(ENCRYPTED_MARKER + bytes(200), PLAIN)
@@ -236,6 +245,35 @@ def test_a_stream_stays_before_a_record_whose_version_no_relay_shows(topic):
     assert outcomes(topic.read(READER, failOnDataLoss=False, **WIDE)) == ["one", "unknown_key"]
     topic.change({READER: 0})
     assert stream.run() == [(2, "two")]
+
+
+@pytest.mark.slow
+def test_a_record_of_a_lost_version_is_not_taken_for_a_damaged_one(topic):
+    topic.send(b"one")
+    topic.change({READER: 0})
+    topic.send(b"two")
+    lost = topic.versions.pop()
+    firsts = {signing_key(number=each).public_field: 0 for each in (OWNER, READER, LATE)}
+    keyring = Keyring.make(NAMESPACE, [SECRETS[0], SECRETS[2]], firsts)
+
+    def signed(start_ms, policy):
+        document = replace(lost.document, policy=policy, activation_ms=start_ms)
+        return Version.decode(document.signed_by(signing_key(number=OWNER)).encode())
+
+    # Of two rivals the earlier one wins, and the record is within the grace of both.
+    topic.versions.append(signed(topic.relay.now_ms - 1, keyring.put_into(lost.document.policy)))
+    rival = signed(topic.relay.now_ms, lost.document.policy)
+    topic.chains[NAMESPACE] = PolicyChain(tuple(topic.versions), 1, rivals=(rival,))
+    topic.store(topic.encryptor().encrypt_blob(b"the lost key under the newest version"))
+
+    with pytest.raises(DecryptionError, match="lists a lost version"):
+        topic.read(LATE)
+
+    read = topic.read(LATE, failOnDataLoss=False, **WIDE)
+    assert outcomes(read) == ["one", "unknown_key", "damaged"]
+    archive = topic.archive()
+    for reader, second in ((LATE, "unknown_key"), (READER, "two")):
+        assert outcomes(decrypt_arrow(archive, TOPIC, topic.key_file(reader)))[1] == second
 
 
 @pytest.mark.parametrize("owner", [STRANGER, SENDER])

@@ -11,6 +11,7 @@ from pyspark.sql.types import StringType, StructField, StructType
 
 from luxrelay import LogHandler
 from luxrelay.archive import read_arrow
+from luxrelay.bus.records.envelope import MessageEnvelope, wrap
 from luxrelay.client import connect
 from luxrelay.client.logs.location import spools_folder
 from luxrelay.errors import (
@@ -79,6 +80,9 @@ def test_a_table_is_sent_encrypted_and_its_newest_rows_are_read(firms, orders, c
     assert newest("carrier") == later | {"a": (texts[-2], [("who", NAME)])}
     assert newest("insurer") == later | {"a": (None, None)}
     assert f"1 records of {orders} do not open" in caplog.text
+    deletion = wrap(b"", MessageEnvelope(key="c", deleted=True))
+    assert firms.publish_raw(orders, lambda _: deletion).stored
+    assert newest("carrier")["c"] == (None, None)
     for reader, reason in (None, "no_owner"), ("shop", "not_listed"):
         with pytest.raises(DecryptionError) as caught:
             newest(reader)

@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 import pytest
+from ports import held_port
 
 from luxrelay import Client, Group
 from luxrelay.bus import SigningKey, sender_address, topic_namespace
@@ -178,6 +179,42 @@ def test_an_open_client_reads_the_past_as_soon_as_it_is_given(firms, orders):
         assert firms.readers("add", orders, "insurer", "--past") == 0
         assert first.subscribe(orders).receive(PATIENCE_S).text == NAME
         assert second.get(orders, "o-1").text == NAME
+
+
+def test_an_open_table_follows_what_its_reader_may_read(firms, orders, eventually):
+    def text_of(table):
+        try:
+            return table["o-1"].text
+        except DecryptionError as error:
+            return error.reason
+
+    with firms.client("shop", orders) as shop, firms.client("insurer", orders) as insurer:
+        shop.publish(orders, NAME, key="o-1")
+        assert firms.readers("add", orders, "insurer") == 0
+        table = insurer.table(orders)
+        assert text_of(table) == "earlier"
+        assert firms.readers("add", orders, "insurer", "--past") == 0
+        eventually(lambda: text_of(table) == NAME)
+
+        assert firms.readers("remove", orders, "insurer") == 0
+        shop.publish(orders, f"{NAME} again", key="o-1")
+        eventually(lambda: text_of(table) == "removed")
+        assert "has removed" in table.incomplete
+        with pytest.raises(DecryptionError, match="has removed"):
+            table.values()
+
+
+def test_a_table_takes_no_deletion_that_does_not_decrypt(firms, orders, eventually):
+    with firms.client("shop", orders) as shop:
+        shop.publish(orders, NAME, key="o-1")
+    deletion = wrap(b"", MessageEnvelope(key="o-1", deleted=True))
+    with firms.client("carrier", orders) as carrier:
+        written_ms = carrier.get(orders, "o-1").header.timestamp
+        eventually(lambda: now_ms() > written_ms)
+        assert firms.publish_raw(orders, lambda _: deletion).stored
+        for read in (lambda: carrier.get(orders, "o-1"), lambda: carrier.table(orders)["o-1"].text):
+            with pytest.raises(DecryptionError, match="damaged"):
+                read()
 
 
 def test_the_relay_refuses_a_replaced_key_at_once_but_not_a_repeated_command(firms, orders):
@@ -430,6 +467,14 @@ def test_the_relay_refuses_a_version_that_would_lose_the_keys(firms, orders, mis
     )
     with firms.relay.client() as client, pytest.raises(ClientRefusedError, match="keys"):
         client.publish_policy(name, [document.signed_by(firms.keys["owner"]).encode()])
+
+
+def test_a_relay_that_lacks_the_first_version_is_said_to_take_clear_text(firms, orders, capsys):
+    gateways = f"{firms.relay.url},127.0.0.1:{held_port()}"
+    access = "--gateway", gateways, "--token-file", str(firms.folder / "token")
+    files = str(firms.folder / "carrier.pub"), "--key", str(firms.folder / "owner.pem")
+    assert main(["readers", "add", orders, *files, *access]) == 1
+    assert "may still store clear text" in capsys.readouterr().err
 
 
 def test_the_saved_policy_is_always_the_first(firms, orders, tmp_path):

@@ -24,7 +24,13 @@ from luxrelay.client.core.owners.watch import PolicyWatch
 from luxrelay.client.core.topics import Topics
 from luxrelay.client.state import position_log, state_file
 from luxrelay.client.subscriber import _reader
-from luxrelay.errors import ClientArgumentError, ClientFileError, ClientRefusedError, PolicyError
+from luxrelay.errors import (
+    ClientArgumentError,
+    ClientFileError,
+    ClientRefusedError,
+    DecryptionError,
+    PolicyError,
+)
 from luxrelay.testing.cases.owners import JOINS, LEAVES, OUTSIDER, OWNER, STAYS, address, closing
 from luxrelay.testing.cases.policy_sync import version
 from luxrelay.testing.cases.validity import listing
@@ -147,6 +153,18 @@ async def test_a_refusal_is_reported_once_and_leaves_no_gap():
     assert (refused.topic, refused.sender) == (TOPIC, address(OUTSIDER))
     assert (refused.seq, refused.content_id) == (7, false.header.content_id)
     assert "version 1 " in refused.reason
+
+
+@virtual
+async def test_a_header_alone_is_not_refused_while_the_policy_is_hidden():
+    short, long = (replace(signed(STAYS, "x" * size), blob=None) for size in (147, 148))
+    async with client(cluster(versions=())) as core:
+        owners = check.OwnerCheck(core)
+        await owners.settle([short], trio.current_time())  # no ciphertext is so short
+        assert owners.refusal(short)
+        with pytest.raises(DecryptionError) as caught:
+            await owners.settle([long], trio.current_time())
+    assert caught.value.reason == "unknown_key"
 
 
 @virtual

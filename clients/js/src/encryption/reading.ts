@@ -20,7 +20,7 @@ import type { Version } from "../owners/policy.js";
 import { addressOf } from "../schemes.js";
 import type { TopicSecrets } from "./keyring.js";
 import { loadCiphers } from "./load.js";
-import { isEncrypted } from "./marker.js";
+import { isEncrypted, namedKey } from "./marker.js";
 import type { Failure, RecordDecryptor } from "./record-cipher.js";
 
 /** For so long after a version has started, relays admit headers that name the one before. */
@@ -92,11 +92,15 @@ export class Decryption {
     }
     for (let hasAsked = false; ; hasAsked = true) {
       const { owners } = this;
-      const { newest: version, keyring } = owners?.policyOf(topic.name) ?? {};
+      const { newest: version, keyring, keyIds } = owners?.policyOf(topic.name) ?? {};
       if (!owners || !version || !keyring) return records;
       const decryptor = await this.key.decryptorOf(keyring, topic);
       const results = await decryptor.decrypt(fromHex(addressOf(header.senderPubKey)), records);
-      const reasons = results.map((each) => (typeof each === "string" ? verdict(each, header, version) : undefined));
+      const reasons = records.map(({ payload }, index) => {
+        const result = results[index];
+        if (typeof result !== "string") return undefined;
+        return verdict(result, header, version, !!keyIds?.has(namedKey(payload)));
+      });
       const stop = reasons.find((each) => each && each !== "damaged" && each !== "earlier");
       const mayBeNewer = results.includes("unknown_key") && header.policyHash !== version.policyHash;
       const isPast = header.timestamp < version.startMs;
@@ -138,9 +142,12 @@ function nameOf({ header, topic }: Signed): string {
   return topic.namespace + header.policyHash;
 }
 
-/** Returns the reason to give. A header that names the newest version must have its key, or the sender is at fault. */
-function verdict(failure: Failure, { policyHash, timestamp }: Header, newest: Version): Failure {
+/**
+ * Returns the reason to give. A header that names the newest version must have its key, or the sender is at fault. An
+ * unknown key that `isOwners` is of a version that has lost, and the owner's next change gives it to the readers.
+ */
+function verdict(failure: Failure, { policyHash, timestamp }: Header, newest: Version, isOwners: boolean): Failure {
   if (failure !== "earlier" && failure !== "unknown_key") return failure;
   if (policyHash === newest.policyHash) return "damaged";
-  return failure === "earlier" || timestamp >= newest.startMs + GRACE_MS ? failure : "damaged";
+  return failure === "earlier" || isOwners || timestamp >= newest.startMs + GRACE_MS ? failure : "damaged";
 }

@@ -17,7 +17,7 @@ import { type DecryptionReason, PolicyError } from "../errors.js";
 import type { Attributes, MessageOptions } from "../message-options.js";
 import type { TopicSecrets } from "./keyring.js";
 import { HPKE_BYTES, hpkeDecrypt, hpkeEncrypt, KEY_BYTES, KEY_ID_BYTES, keyId, randomKey } from "./keys.js";
-import { isEncrypted, lineBytes, MARKER, OVERHEAD_BYTES } from "./marker.js";
+import { isEncrypted, lineBytes, MARKER, namedKey, OVERHEAD_BYTES } from "./marker.js";
 
 const TAG = utf8("lux.record.v1");
 const ID_END = MARKER.length + KEY_ID_BYTES;
@@ -201,11 +201,6 @@ function attributesOf(tail: Uint8Array, visible: MessageOptions): Attributes | u
   if (tail[0]) return undefined;
   const cell = utf8(cellText(visible));
   return fieldsOf(concat(cell.length ? cell : EMPTY_CELL, tail)).attributes;
-}
-
-/** Returns the id of the topic key of an encrypted payload without a request's line, in hex. */
-function namedKey(payload: Uint8Array): string {
-  return toHex(payload.subarray(MARKER.length, ID_END));
 }
 
 function remembered<T>(table: Map<string, T>, name: string, value: T): T {

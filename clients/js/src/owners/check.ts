@@ -8,10 +8,11 @@
 import { contentsOf } from "../blob/read.js";
 import { toHex } from "../bytes.js";
 import type { Connection } from "../connection.js";
-import { isEncrypted } from "../encryption/marker.js";
+import { isEncrypted, OVERHEAD_BYTES } from "../encryption/marker.js";
 import { ArgumentError, DecryptionError, logWarning } from "../errors.js";
 import type { Refused } from "../events.js";
 import type { Failover } from "../failover.js";
+import { isUnverifiable } from "../header.js";
 import { openPolicyHash, topicNamespace } from "../namespace.js";
 import type { MessageRecord } from "../records.js";
 import { addressOf } from "../schemes.js";
@@ -36,8 +37,10 @@ function remember<T>(table: Map<string, T>, key: string, value: T): void {
 }
 
 /** Honest relays admit only a header that names their policy, so the marker under the default one means nothing. */
-function isOfEncryptedTopic({ header, topic, payload = [] }: MessageRecord): boolean {
+function mayBeEncrypted({ header, topic, payload }: MessageRecord): boolean {
   if (header.policyHash === openPolicyHash(topic.namespace)) return false;
+  // A relay that hides the policy can hold back the payload too.
+  if (!payload) return header.blobLen >= OVERHEAD_BYTES && !isUnverifiable(header);
   return contentsOf(payload).some((each) => isEncrypted(each.payload));
 }
 
@@ -130,7 +133,7 @@ export class OwnerCheck {
       if (isDoubtful) this.#quietUntil.set(watch, now + Math.max(QUIET_MS, now - began));
     }
     // A refusal would pass a record for good, or make a dead letter of it, only because relays hide the policy.
-    if (watch && !watch.policy.newest && !watch.policy.counts(record.header) && isOfEncryptedTopic(record)) {
+    if (watch && !watch.policy.newest && !watch.policy.counts(record.header) && mayBeEncrypted(record)) {
       throw new DecryptionError("unknown_key", watch.topic);
     }
   }

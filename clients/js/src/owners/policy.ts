@@ -3,6 +3,7 @@
 import { sha3_256 } from "#primitives";
 
 import { toHex } from "../bytes.js";
+import { keyIdsIn } from "../encryption/marker.js";
 import { PolicyError } from "../errors.js";
 import type { Header } from "../header.js";
 import { addressOf, SCHEMES, verifySignature } from "../schemes.js";
@@ -142,13 +143,18 @@ export class OwnerPolicy {
     readonly newest?: Version,
     readonly closures: readonly Closing[] = [],
     readonly nodes = new NodeCache(),
-    /** Whether any version has had a keyring. */
-    readonly isEncrypted = false,
+    /** The ids of the topic keys in all of the owner's versions, also lost ones; undefined if none has a keyring. */
+    readonly keyIds?: ReadonlySet<string>,
   ) {
     const identities = newest ? [newest.owner, ...newest.writers] : [];
     const hasName = identities.some((each) => !each.startsWith(WALLET) && !each.startsWith(RAW_KEY));
     const what = newest?.mode === TOKEN_GATED ? "a token gate" : hasName && "a name in place of a key or an address";
     this.obstacle = newest && what ? `version ${newest.number} of the policy has ${what}` : "";
+  }
+
+  /** Whether any version has had a keyring. */
+  get isEncrypted(): boolean {
+    return !!this.keyIds;
   }
 
   /** That of the newest version. Throws `PolicyError` if that has dropped it, which honest relays refuse. */
@@ -171,17 +177,14 @@ export class OwnerPolicy {
     for (let next; (next = versions.find((each) => found.#precedes(each) && found.#isSigned(each)));) {
       found = found.withNewest(next);
     }
-    if (
-      !found.isEncrypted &&
-      versions.some((each) => each.keyring && (this.#isSigned(each) || found.#isSigned(each)))
-    ) {
-      found = new OwnerPolicy(this.namespace, this.named, found.newest, found.closures, this.nodes, true);
+    for (const each of versions) {
+      if (each.keyring && (this.#isSigned(each) || found.#isSigned(each))) found = found.#withKeysOf(each);
     }
     for (const part of inScope.filter((each): each is Closing => !("rank" in each))) {
-      const { newest, closures, isEncrypted } = found;
+      const { newest, closures, keyIds } = found;
       const isNew = closures.length < PARTS_MAX && !closures.some(({ digest }) => toHex(digest) === toHex(part.digest));
       if (isNew && found.#isSigned(part))
-        found = new OwnerPolicy(this.namespace, this.named, newest, [...closures, part], this.nodes, isEncrypted);
+        found = new OwnerPolicy(this.namespace, this.named, newest, [...closures, part], this.nodes, keyIds);
     }
     return found;
   }
@@ -196,14 +199,7 @@ export class OwnerPolicy {
   withNewest(version: Version): OwnerPolicy {
     if (this.newest && this.newest.rank <= version.rank) return this;
     const kept = this.closures.filter(({ signer }) => identitiesOf(signer).includes(version.owner));
-    return new OwnerPolicy(
-      this.namespace,
-      this.named,
-      version,
-      kept,
-      this.nodes,
-      this.isEncrypted || !!version.keyring,
-    );
+    return new OwnerPolicy(this.namespace, this.named, version, kept, this.nodes, this.keyIds).#withKeysOf(version);
   }
 
   /** Returns whether all messages of a key count. */
@@ -239,6 +235,12 @@ export class OwnerPolicy {
     return this.newest
       ? `version ${this.newest.number} of the owner's policy does not admit its sender`
       : "its sender is not the owner, and no relay has a policy of the owner";
+  }
+
+  #withKeysOf({ keyring }: Version): OwnerPolicy {
+    const keyIds = keyring && new Set([...(this.keyIds ?? []), ...keyIdsIn(keyring)]);
+    if (!keyIds || keyIds.size === this.keyIds?.size) return this;
+    return new OwnerPolicy(this.namespace, this.named, this.newest, this.closures, this.nodes, keyIds);
   }
 
   #inScope(documents: readonly Uint8Array[], network: string): (Version | Closing)[] {

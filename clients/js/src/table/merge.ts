@@ -262,9 +262,9 @@ export class TableMerge<V extends Version> {
     const after = version?.deleted ? undefined : version;
     if (version?.deleted) this.#deletions.set(key, version);
     else this.#deletions.delete(key);
-    if (before?.order === after?.order && before?.index === after?.index) return;
+    // Also the same record, whose later copy may have been decrypted.
     if (after) this.values.set(key, after);
     else this.values.delete(key);
-    this.changed?.add(key);
+    if (before?.order !== after?.order || before?.index !== after?.index) this.changed?.add(key);
   }
 }

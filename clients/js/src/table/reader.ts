@@ -35,13 +35,12 @@ export interface TableOptions {
   signal?: AbortSignal;
 }
 
-/** A signed message without its blob. */
-type Signed = MessageRecord & { readonly payload: undefined };
+/** A signed message with an empty excerpt for its blob; without any, it would count as one whose payload is held back. */
+type Signed = MessageRecord & { readonly payload: never[] };
 
 /** One record of a key. Its `Message` is made when the application first asks, since a table may have millions. */
 export class Value implements Version {
   readonly index: number;
-  readonly deleted: boolean;
   #message: Message | undefined;
 
   constructor(
@@ -50,7 +49,11 @@ export class Value implements Version {
     public content: Content,
   ) {
     this.index = content.index ?? 0;
-    this.deleted = !!content.options?.deleted;
+  }
+
+  /** A deletion that does not decrypt stays in the table, where reading it throws why not. */
+  get deleted(): boolean {
+    return !!this.content.options?.deleted && !this.content.failure;
   }
 
   /** Takes what `Decryption` has made of it. */
@@ -210,7 +213,7 @@ export class TableReader {
 }
 
 function unpacked(record: MessageRecord, entry: PageEntry): Verified {
-  const signed = { ...record, payload: undefined };
+  const signed: Signed = { ...record, payload: [] };
   const order = cursorOf(record.header);
   const records = new Map<string, Value>();
   for (const content of listedContents(record, entry)) {

@@ -7,7 +7,7 @@
 
 import type { Connection } from "../connection.js";
 import type { ReaderKey } from "../encryption/reading.js";
-import { ArgumentError, RemoteError } from "../errors.js";
+import { ArgumentError, DecryptionError, RemoteError } from "../errors.js";
 import type { Message } from "../message.js";
 import type { Owners } from "../owners/check.js";
 import { Condition, opening } from "../wait.js";
@@ -82,16 +82,16 @@ export class Table implements Iterable<[string, Message]> {
   }
 
   get size(): number {
-    return this.#reader.merge.values.size;
+    return this.#values.size;
   }
 
   /** Returns a key's newest record. Throws `KeyOverwrittenError` if that is of an unwanted sender, or `DecryptionError`. */
   get(key: string): Message | undefined {
-    return this.#valueOf(key)?.readable;
+    return this.#valueOf(key, this.#values)?.readable;
   }
 
   has(key: string): boolean {
-    return !!this.#valueOf(key);
+    return !!this.#valueOf(key, this.#values);
   }
 
   /** Returns whether an operator has erased a key's newest record. */
@@ -100,15 +100,15 @@ export class Table implements Iterable<[string, Message]> {
   }
 
   keys(): MapIterator<string> {
-    return this.#reader.merge.values.keys();
+    return this.#values.keys();
   }
 
   *values(): Generator<Message, void> {
-    for (const { message } of this.#reader.merge.values.values()) yield message;
+    for (const { message } of this.#values.values()) yield message;
   }
 
   *entries(): Generator<[string, Message], void> {
-    for (const [key, { message }] of this.#reader.merge.values) yield [key, message];
+    for (const [key, { message }] of this.#values) yield [key, message];
   }
 
   [Symbol.iterator](): Generator<[string, Message], void> {
@@ -121,13 +121,13 @@ export class Table implements Iterable<[string, Message]> {
    * After a `KeyOverwrittenError`, the next call goes on with the other changes.
    */
   async *changes(): AsyncGenerator<TableChange, void> {
-    const { changed } = this.#reader.merge;
+    const { changed, values } = this.#reader.merge;
     if (!changed) throw new ArgumentError("the table is not open");
     while (!this.#closed) {
       for (const key of changed) {
         if (this.#stop.signal.aborted && !this.#failure) return;
         changed.delete(key);
-        yield { key, message: this.#valueOf(key)?.message, erased: this.isErased(key) };
+        yield { key, message: this.#valueOf(key, values)?.message, erased: this.isErased(key) };
       }
       if (this.#failure) throw this.#failure.error;
       await this.#news.wait(Infinity, this.#stop.signal);
@@ -141,10 +141,15 @@ export class Table implements Iterable<[string, Message]> {
     return Promise.resolve();
   }
 
-  #valueOf(key: string): Value | undefined {
-    const { merge } = this.#reader;
-    requireNotOverwritten(merge, this.topic, key);
-    return merge.values.get(key);
+  /** Throws once the table has ended for want of a topic key, since any value may then be stale. */
+  get #values(): ReadonlyMap<string, Value> {
+    if (this.#failure?.error instanceof DecryptionError) throw this.#failure.error;
+    return this.#reader.merge.values;
+  }
+
+  #valueOf(key: string, values: ReadonlyMap<string, Value>): Value | undefined {
+    requireNotOverwritten(this.#reader.merge, this.topic, key);
+    return values.get(key);
   }
 
   async #load(): Promise<void> {

@@ -24,7 +24,8 @@ from luxrelay.archive.tables.root import Root
 from luxrelay.archive.tables.snapshot import TableSnapshot
 from luxrelay.bus import topic_namespace
 from luxrelay.bus.encryption.keyring import Keyring, TopicSecrets
-from luxrelay.bus.encryption.records import Decrypted, RecordDecryptor, named_key
+from luxrelay.bus.encryption.records import Decrypted, RecordDecryptor
+from luxrelay.bus.encryption.verdict import NamedPolicy
 from luxrelay.bus.policies.policy_chain import Version
 from luxrelay.errors import ArchiveArgumentError, DecryptionError, PolicyError
 from luxrelay.spark.jvm_errors import carried
@@ -53,8 +54,8 @@ def decrypt_arrow(
     """Return the archived records of an encrypted topic in clear text; needs no relay and no Java.
 
     The columns are those of the Spark source with ``includeAttributes``, ``includeKey`` and
-    ``includeRefused``. A record that is damaged, or from before the reader was added, has a null
-    payload and the reason in ``refused``. Repeats of an id are kept, and the rows have no order.
+    ``includeRefused``. A record that is damaged, or for a key that the reader was not given, has a
+    null payload and the reason in ``refused``. Repeats of an id are kept. The rows have no order.
 
     Args:
         out: The archive folder.
@@ -126,7 +127,7 @@ class _Job:
     def __call__(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         named = RelayPartition((), topics={self.topic: self.name})
         with carried():
-            decryption = _ArchiveDecryption(self._secrets(), self)
+            decryption = _ArchiveDecryption(*self._secrets(), self)
             for rows in batches:
                 for each in records(opened(decoded(rows)), _COLUMNS.names, decryption):
                     yield shaped(each, _COLUMNS, named)
@@ -138,11 +139,15 @@ class _Job:
                 ", ".join(f"{count} {reason}" for reason, count in decryption.failures.items()),
             )
 
-    def _secrets(self) -> TopicSecrets:
-        """Return the keys of all versions: a reader keeps what it had before it was removed."""
+    def _secrets(self) -> tuple[TopicSecrets, set[bytes]]:
+        """Return the reader's keys in all versions, and the ids of all keys.
+
+        So a reader keeps what it had before it was removed.
+        """
         key = read_key(self.key_file)
         by_id: dict[bytes, bytes] = {}
         known: set[bytes] = set()
+        earlier: set[bytes] = set()
         exclusion = "not_listed"
         for version in self.versions:
             with suppress(PolicyError):  # a relay may have made it up
@@ -150,10 +155,13 @@ class _Job:
                     own = keyring.unlock(self.topic, key)
                     by_id |= own.by_id
                     known.update(keyring.keys)
+                    earlier |= own.earlier
                     exclusion = exclusion if own.exclusion == "not_listed" else own.exclusion
         if not by_id:
             raise DecryptionError.of(exclusion, self.name)
-        return TopicSecrets(self.topic, by_id, frozenset(known - by_id.keys()), exclusion)
+        # Any other key that a listed reader lacks is of a lost version.
+        withheld = frozenset((known if exclusion else earlier) - by_id.keys())
+        return TopicSecrets(self.topic, by_id, withheld, exclusion), known
 
 
 class _ArchiveDecryption:
@@ -161,7 +169,8 @@ class _ArchiveDecryption:
 
     has_topics = True
 
-    def __init__(self, secrets: TopicSecrets, job: _Job) -> None:
+    def __init__(self, secrets: TopicSecrets, key_ids: set[bytes], job: _Job) -> None:
+        self._key_ids = key_ids
         self._decryptor = RecordDecryptor(secrets)
         self._name = job.name
         self._policies = {each.record.policy_hash for each in job.versions}
@@ -172,10 +181,10 @@ class _ArchiveDecryption:
     ) -> Decrypted:
         clear = decrypt_message(self._decryptor, origin, payloads, cells)
         secrets = self._decryptor.secrets
-        for index in clear.failures if origin.policy_hash not in self._policies else ():
-            name = named_key(payloads[index])
-            if name is not None and name not in secrets.by_id and name not in secrets.earlier:
-                clear.failures[index] = DecryptionError.of("unknown_key")
+        # The archive knows no owner, and so no newest version.
+        named = NamedPolicy(is_newest=False, is_missing=origin.policy_hash not in self._policies)
+        for index, error in clear.failures.items():
+            clear.failures[index] = named.verdict(error, payloads[index], secrets, self._key_ids)
         self.failures.update(each.reason for each in clear.failures.values())
         if self.failures["removed"]:
             error = DecryptionError.of("removed", self._name)

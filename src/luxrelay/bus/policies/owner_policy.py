@@ -14,10 +14,12 @@ Source: vectors/owners/FORMAT.md.
 """
 
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Final
 
+from luxrelay.bus.encryption.keyring import Keyring
 from luxrelay.bus.header import MsgHeader, NamespaceId
 from luxrelay.bus.policies.authorization import allowed_scheme, identity_access, key_address
 from luxrelay.bus.policies.closure import PARTS_MAX, ClosurePart
@@ -42,6 +44,8 @@ class OwnerPolicy:
     closures: tuple[Closing, ...] = ()
     """The closures that the present owner has signed. Each counts alone, since it only admits."""
     nodes: NodeCache = field(default_factory=NodeCache, compare=False)
+    key_ids: frozenset[bytes] = frozenset()
+    """The ids of the topic keys in all of the owner's versions that were merged, also lost ones."""
 
     @property
     def owner(self) -> Identity:
@@ -58,6 +62,8 @@ class OwnerPolicy:
         found, versions = self, [x for x in decoded if isinstance(x, Version)]
         while (version := found._successor(versions, network)) is not None:
             found = found.with_newest(version)
+        for version in versions:
+            found = found._with_keys_of(version, network)  # noqa: SLF001
         for part in decoded:
             found = found if isinstance(part, Version) else found._with_part(part, network)  # noqa: SLF001
         return found
@@ -87,6 +93,16 @@ class OwnerPolicy:
         if (newest := self.newest) is None or newest.number < version.number:
             return True
         return not _hands_over(newest) and _rank(version) < _rank(newest)
+
+    def _with_keys_of(self, version: Version, network: str) -> OwnerPolicy:
+        signers = self, OwnerPolicy(self.topic, self.named)
+        with suppress(PolicyError):  # a malformed keyring is reported when it is needed
+            keyring = Keyring.of(version.record.policy)
+            if keyring is None or self.key_ids.issuperset(keyring.keys):
+                return self
+            if any(x._is_own(version, network) for x in signers) and version.document.verify():  # noqa: SLF001
+                return replace(self, key_ids=self.key_ids.union(keyring.keys))
+        return self
 
     def _with_part(self, part: Closing, network: str) -> OwnerPolicy:
         is_new = len(self.closures) < PARTS_MAX and part not in self.closures

@@ -118,8 +118,13 @@ class TopicRelays:
             pass
         lines = [f"{url} has another version of the policy in force" for url in lacking]
         lines += [f"{url} does not answer" for url in self._clients if url not in self.answering]
+        again = "so it may still admit the former key; give this command again"
+        if document.policy.version == 1:
+            again = (
+                "so it may still store clear text from a sender that names no owner; "
+                "give this command again, and let nobody send until it succeeds"
+            )
         for line in lines:
-            again = "so it may still admit the former key; give this command again"
             print(printable(f"luxrelay: {line}, {again}"), file=sys.stderr)
         return not lines
 

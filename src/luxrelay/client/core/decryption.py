@@ -23,8 +23,8 @@ from typing import Final, Protocol
 from luxrelay.bus import Code, ContentId, NamespaceId, SigningKey
 from luxrelay.bus.encryption.keyring import Keyring, TopicSecrets
 from luxrelay.bus.encryption.records import RecordDecryptor, named_key
+from luxrelay.bus.encryption.verdict import NamedPolicy
 from luxrelay.bus.model.events import Refused
-from luxrelay.bus.policies.registry import RegistryConfig
 from luxrelay.bus.policy import default_policy_hash
 from luxrelay.bus.records.dead_letter import DeadLetter
 from luxrelay.client.core.message import MessageSource
@@ -36,7 +36,6 @@ from luxrelay.errors import DecryptionError, LuxRelayError
 
 REPORTED_REASONS: Final = frozenset({"damaged", "earlier"})
 """The failures that a reader reports and passes."""
-_GRACE_MS: Final = RegistryConfig().grace_ms
 _PLAIN_MAX: Final = 4096
 
 
@@ -185,15 +184,10 @@ def _judge_keys(source: MessageSource, secrets: TopicSecrets, watch: PolicyWatch
     """Correct the failures by what the header's policy says of the key that a sender must use."""
     if (newest := watch.policy.newest) is None or secrets.exclusion:
         return
-    is_newest = _names_newest(source, watch)
-    # So late, no relay admits an earlier version, and the header must name a later one.
-    is_later = not is_newest and source.header.timestamp >= newest.record.activation_ms + _GRACE_MS
-    for index, name in _failed_keys(source).items():
-        if name in secrets.earlier:
-            if is_newest and name not in secrets.by_id:
-                source.failures[index] = DecryptionError.of("damaged")
-        elif name and name not in secrets.by_id and (is_later or name in watch.key_ids):
-            source.failures[index] = DecryptionError.of("unknown_key")
+    named = NamedPolicy.of(source.header.policy_hash, source.header.timestamp, newest)
+    payloads, key_ids = source.signed_records()[0], watch.policy.key_ids
+    for index, error in source.failures.items():
+        source.failures[index] = named.verdict(error, payloads[index], secrets, key_ids)
 
 
 def is_from_before(source: MessageSource) -> bool:

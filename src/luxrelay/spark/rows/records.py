@@ -191,6 +191,9 @@ def _joined(
     if has_fields:
         has_key_attributes = "attributes" in names and "key" not in names
         own |= _fields(pieces, cells, has_key_attributes=has_key_attributes)
+        if decryption and clear.reasons.null_count < len(rows):
+            # As in a table, a deletion that does not decrypt deletes nothing.
+            own["deleted"] = pc.and_(own["deleted"], clear.reasons.is_null())
     if ORDER.name in names:
         orders = _orders(messages, rows, own[INDEX.name])
         own[ORDER.name] = pc.if_else(own["key"].is_valid(), orders, None)

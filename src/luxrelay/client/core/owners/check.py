@@ -17,6 +17,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from luxrelay.bus import Code, NamespaceId, lane
+from luxrelay.bus.crypto.kzg_blob import unverifiable
+from luxrelay.bus.encryption.records import OVERHEAD_BYTES
 from luxrelay.bus.model.events import Refused
 from luxrelay.bus.policy import default_policy_hash
 from luxrelay.client.core.message import MessageSource, content_of
@@ -44,14 +46,16 @@ def _remember[Key, Value](table: OrderedDict[Key, Value], key: Key, value: Value
 
 
 def _lacks_policy(watch: PolicyWatch, message: Message) -> bool:
-    """Return whether a message is of an encrypted topic, and refused only for want of a policy."""
+    """Return whether a message may be encrypted, and is refused only for want of a policy."""
     header = message.header
     if watch.policy.newest is not None or watch.policy.counts(header):
         return False
     if header.policy_hash == default_policy_hash(message.parent):  # there the marker means nothing
         return False
-    has_content = message.payload is not None or bool(message.excerpt)
-    return has_content and MessageSource(header, content_of(message), watch.name, "").has_marker
+    if message.payload is None and not message.excerpt:
+        # A relay that hides the policy can hold back the payload too.
+        return header.blob_len >= OVERHEAD_BYTES and not unverifiable(header)
+    return MessageSource(header, content_of(message), watch.name, "").has_marker
 
 
 class OwnerCheck:

@@ -20,12 +20,10 @@ from functools import partial
 from typing import Final, Protocol
 
 from luxrelay.bus import NamespaceId, topic_namespace
-from luxrelay.bus.encryption.keyring import KEYRING_PARAMETER, Keyring
-from luxrelay.bus.policies.authorization import key_address
+from luxrelay.bus.encryption.keyring import Keyring
 from luxrelay.bus.policies.owner_policy import OwnerPolicy
 from luxrelay.bus.policies.policy_chain import Version
 from luxrelay.bus.policies.policy_pages import PAGES_MAX, PolicyPage, node_cursor
-from luxrelay.bus.policy import IdentityType
 from luxrelay.client.core.activity import LOG, Activity
 from luxrelay.client.core.backoff import WAIT_S, patiently
 from luxrelay.client.core.network import NetworkIdentity
@@ -111,8 +109,6 @@ class PolicyWatch(Activity):
         self._has_warned = False
         self._node_source = 0
         """The relay that gave the last node."""
-        self.key_ids: set[bytes] = set()
-        """The ids of the topic keys in all versions that relays have shown, not only the newest."""
         self._keyring: tuple[Version | None, Keyring | None] = None, None
 
     @property
@@ -126,7 +122,7 @@ class PolicyWatch(Activity):
         if newest is not None and newest is not known:
             keyring = Keyring.of(newest.record.policy)
             self._keyring = newest, keyring
-        if keyring is None and newest is not None and self.key_ids:
+        if keyring is None and newest is not None and self._merged.key_ids:
             # Honest relays refuse such a version, but a dishonest one may have kept it.
             what = (
                 f"the topic is encrypted, but a relay shows a version {newest.number} without keys"
@@ -298,7 +294,6 @@ class PolicyWatch(Activity):
                 self._merged,
                 self._merged.merged(page.documents, core.network.name),
             )
-            self._note_keys(page.documents)
             if self.other_owner is None:
                 self.other_owner = self._merged.other_owner(page.documents, core.network.name)
             source.cursor = page.cursor
@@ -307,17 +302,6 @@ class PolicyWatch(Activity):
             if self._merged is not before:  # only the owner's signatures buy a relay more time
                 source.progress_at = self._runtime.now()
         raise ClientRemoteError("the policy's documents have no end", where=relays.place(relay))
-
-    def _note_keys(self, documents: Sequence[bytes]) -> None:
-        """Remember the key ids of each version that the owner has signed, also of a lost one."""
-        owner, network = self._merged.owner, self._core.network.name
-        present = key_address(owner.value) if owner.type is IdentityType.RAW_KEY else owner.value
-        for each in (x for x in documents if KEYRING_PARAMETER.encode() in x):
-            for named in {self._merged.named, present or b""}:
-                shown = OwnerPolicy(self._merged.topic, named).merged([each], network).newest
-                with suppress(PolicyError):  # `keyring` reports a malformed one
-                    if shown is not None and (keyring := Keyring.of(shown.record.policy)):
-                        self.key_ids |= keyring.keys.keys()
 
     async def _page(self, relay: ReadRelay, cursor: bytes) -> PolicyPage:
         place, ask = (

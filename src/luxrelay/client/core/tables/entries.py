@@ -74,9 +74,11 @@ class EntryReader:
             verify = partial(self._verify, new, checks)
             is_small = sum(len(each.message) for each in new) <= _INLINE_BYTES_MAX
             verified = verify() if is_small else await core.runtime.compute(verify)
-            verified = [await self._settled(x, arrived_at) if x.unopened else x for x in verified]
-            for each in verified:
-                self._remember(each)
+            for place, each in enumerate(verified):
+                if each.unopened:  # not remembered, since a later policy may give its key
+                    verified[place] = await self._settled(each, arrived_at)
+                else:
+                    self._remember(each)
         found = [*filter(None, cached), *verified]
         await self._owners.settle([each.message for each in found], arrived_at)
         return found
@@ -143,7 +145,12 @@ class EntryReader:
 
 def _versions(source: MessageSource, indexes: Iterable[int]) -> dict[str, Version[TopicMessage]]:
     order, records = message_order(source.header), map(source.message, indexes)
-    return {x.key: (order, x.index, x.deleted, x) for x in records if x.key is not None}
+    # A deletion that does not decrypt stays in the table, where reading it raises why not.
+    return {
+        x.key: (order, x.index, x.deleted and x.index not in source.failures, x)
+        for x in records
+        if x.key is not None
+    }
 
 
 def _weight(entry: VerifiedEntry) -> int:

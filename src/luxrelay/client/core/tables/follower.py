@@ -21,7 +21,7 @@ from luxrelay.client.core.ports import ReadRelay, Task
 from luxrelay.client.core.relay_choice import FAULTS, may_retry
 from luxrelay.client.core.tables.entries import EntryReader, VerifiedEntry
 from luxrelay.client.core.tables.faults import doubt_of, doubtful_key, telling_fault
-from luxrelay.errors import ClientRemoteError, LuxRelayError
+from luxrelay.errors import ClientRemoteError, DecryptionError, LuxRelayError
 
 AHEAD_MAX: Final = 1024
 """Entries of one relay that wait for their time. Others of the relays show the rest when due."""
@@ -72,6 +72,8 @@ class TableFollower:
     @property
     def incomplete(self) -> str:
         """Why it may lack records now; empty if there is no such reason."""
+        if isinstance(self._error, DecryptionError):
+            return f"it has ended: {self._error.what}"
         said = [each.incomplete for each in self._feeds if each.is_current]
         absent = {
             each.place: "it is still sending" if each.fault is None else each.fault.what
@@ -98,6 +100,12 @@ class TableFollower:
             task.cancel()
         for task in self._tasks:
             await task.ended()
+
+    def readable(self) -> TableFollower:
+        """Return it, unless it has ended for want of a topic key, and any value may be stale."""
+        if isinstance(self._error, DecryptionError):
+            raise DecryptionError.of(self._error.reason, self.topic)
+        return self
 
     def require_alive(self) -> None:
         """Raise if no relay will send changes any more."""

@@ -79,8 +79,6 @@ class OwnerPolicies:
             topic: OwnerPolicy(topic, owner)
             for topic, (_, owner) in zip(self._names, options.owners, strict=True)
         }
-        self._encrypted: set[bytes] = set()
-        """The topics of which a relay has shown an owner's version with a keyring."""
         self.faults: Faults = {}
         self.absent: frozenset[str] = frozenset()
         """The relays that the last `refresh` did not ask or did not reach."""
@@ -133,7 +131,7 @@ class OwnerPolicies:
                 raise PolicyError(
                     f"{policy.obstacle}, which Spark cannot check", where=name, hint=hint
                 )
-            if topic in self._encrypted and not _is_encrypted(policy):
+            if policy.key_ids and not _is_encrypted(policy):
                 # Honest relays refuse such a version, but a dishonest one may have kept it.
                 what = f"the topic is encrypted, but a relay shows a version {number} without keys"
                 hint = "leave that relay out, or have the owner sign a later version with the keys"
@@ -156,9 +154,6 @@ class OwnerPolicies:
         network = self._options.bound_network or (votes[0][0] if votes else "")
         documents = dict.fromkeys(each for found in said.values() for each in found.documents)
         policy = self.policies[topic] = self.policies[topic].merged(documents, network)
-        unknown = OwnerPolicy(policy.topic, policy.named)
-        if any(_is_encrypted(unknown.merged(each.documents, network)) for each in said.values()):
-            self._encrypted.add(topic)
         # Advance only the cursors of relays of the chosen network. The others are asked for their
         # documents again, because the relays may later agree on their network.
         self._cursors |= {(x, topic): y.cursor for x, y in said.items() if y.network == network}

@@ -15,7 +15,7 @@ from typing import Final
 from luxrelay.bus import SigningKey
 from luxrelay.bus.encryption.keyring import Keyring, has_keyring
 from luxrelay.bus.encryption.records import Decrypted, RecordDecryptor, is_encrypted, named_key
-from luxrelay.bus.policies.registry import RegistryConfig
+from luxrelay.bus.encryption.verdict import NamedPolicy
 from luxrelay.bus.policy import default_policy_hash
 from luxrelay.errors import DecryptionError
 from luxrelay.spark.key_file import read_key
@@ -25,13 +25,13 @@ from luxrelay.spark.source.offsets import lane_text
 from luxrelay.spark.source.options import SourceOptions
 from luxrelay.spark.source.relays.owners import Policies, unverified_versions, without_version
 
-_GRACE_MS: Final = RegistryConfig().grace_ms
 _HINTS: Final = {
     "no_owner": "give the options owners and keyFile; rows=raw gives the ciphertext",
     "not_listed": "give a reader's signing key as keyFile, or have the owner run `luxrelay readers "
     "add`",
-    "unknown_key": "list more relays or run it again later; failOnDataLoss=false gives such "
-    "records a null payload",
+    "unknown_key": "list more relays or run it again later; if `luxrelay policy show` lists a lost "
+    "version, the owner repeats the last `luxrelay readers` command; failOnDataLoss=false gives "
+    "such records a null payload",
 }
 
 
@@ -167,17 +167,14 @@ class TaskDecryption:
 
     def _judge(self, origin: Origin, payloads: Sequence[bytes], clear: Decrypted) -> None:
         """Correct the reasons by the policy that the header names, and count them."""
-        newest = self._policies[self._topic_of(origin)].newest
-        assert newest is not None
-        # Relays admit no earlier version after the grace, so the header names a later or lost one.
-        is_late = origin.timestamp >= newest.document.activation_ms + _GRACE_MS
+        topic = self._topic_of(origin)
+        policy, secrets = self._policies[topic], self._decryptors[topic].secrets
+        assert policy.newest is not None
+        named = NamedPolicy.of(origin.policy_hash, origin.timestamp, policy.newest)
         for index, error in clear.failures.items():
-            if is_late and self._is_unknown(origin, payloads[index]):
-                clear.failures[index] = self._error("unknown_key", origin)
-                if self._options.fail_on_data_loss:
-                    raise clear.failures[index]
-            elif error.reason == "earlier" and origin.policy_hash == newest.record.policy_hash:
-                clear.failures[index] = DecryptionError.of("damaged")
+            clear.failures[index] = named.verdict(error, payloads[index], secrets, policy.key_ids)
+            if clear.failures[index].reason == "unknown_key" and self._options.fail_on_data_loss:
+                raise self._error("unknown_key", origin)
             self._failures[f"{clear.failures[index].reason} in {self._where(origin)}"] += 1
 
     def _error(self, reason: str, origin: Origin) -> DecryptionError:
