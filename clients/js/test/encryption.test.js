@@ -212,9 +212,10 @@ test("a change of readers", async (t) => {
   await clientOf(t, outsider, { store: clearText, onWarning: (error) => warnings.push(error) }).flush(topic);
   assert.match(warnings[0].message, /has signed the message as clear text/);
   const [writer, first, second] = [sender, carrier, customs].map((key) => clientOf(t, key));
+  await writer.delete(topic, "gone");
   await writer.publish(topic, "one", { key: "old" });
   const leaving = await first.subscribe(topic);
-  assert.deepEqual(await take(leaving, 1), ["one"]);
+  assert.deepEqual(await take(leaving, 2), ["", "one"]);
   const store = await leftOver(t, keyNumber(6), "left over");
   const ending = await first.table(topic);
 
@@ -229,10 +230,11 @@ test("a change of readers", async (t) => {
   assert.deepEqual(textsOf(page), ["two", "left over"]);
   assert.deepEqual(
     page.refused.map(({ error }) => error.reason),
-    ["earlier"],
+    ["earlier", "earlier"],
   );
   await assert.rejects(second.get(topic, "old"), because("earlier"));
   const table = await second.table(topic);
+  assert.ok(!table.has("gone"));
   assert.throws(() => new Map(table).get("old").text, because("earlier"));
   await eventually(() => ending.incomplete.includes("has ended"));
   assert.throws(() => ending.get("old"), because("removed"));

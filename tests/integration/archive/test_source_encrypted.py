@@ -217,6 +217,17 @@ def test_a_deletion_that_does_not_open_deletes_nothing(topic):
     assert found == [("a", True, b""), ("b", False, None)]
 
 
+@pytest.mark.parametrize("more", [[], ["payload"]])
+def test_a_deletion_from_before_the_reader_counts_whichever_columns_are_read(topic, more):
+    topic.send(b"", key="a", deleted=True)
+    topic.change({READER: 0, LATE: 1})
+    topic.store(wrap(b"", MessageEnvelope(key="b", deleted=True)))
+
+    found = topic.read(LATE, columns=["seq", "index", "key", "deleted", *more], **WIDE)
+
+    assert values(found, "key", "deleted") == [("a", True), ("b", False)]
+
+
 def test_a_plain_topic_may_have_payloads_that_begin_as_encrypted_ones(topic):
     topic.send(b"one")
     topic.store(ENCRYPTED_MARKER + bytes(200), PLAIN)

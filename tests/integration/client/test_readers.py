@@ -190,8 +190,11 @@ def test_an_open_table_follows_what_its_reader_may_read(firms, orders, eventuall
 
     with firms.client("shop", orders) as shop, firms.client("insurer", orders) as insurer:
         shop.publish(orders, NAME, key="o-1")
+        shop.delete(orders, "o-2")
         assert firms.readers("add", orders, "insurer") == 0
         table = insurer.table(orders)
+        assert list(table) == ["o-1"]
+        assert insurer.get(orders, "o-2") is None
         assert text_of(table) == "earlier"
         assert firms.readers("add", orders, "insurer", "--past") == 0
         eventually(lambda: text_of(table) == NAME)

@@ -51,9 +51,10 @@ export class Value implements Version {
     this.index = content.index ?? 0;
   }
 
-  /** A deletion that does not decrypt stays in the table, where reading it throws why not. */
+  /** A damaged deletion stays in the table, where reading it throws why. One from before the reader was added counts. */
   get deleted(): boolean {
-    return !!this.content.options?.deleted && !this.content.failure;
+    const { options, failure } = this.content;
+    return !!options?.deleted && (!failure || failure.reason === "earlier");
   }
 
   /** Takes what `Decryption` has made of it. */

@@ -192,8 +192,9 @@ def _joined(
         has_key_attributes = "attributes" in names and "key" not in names
         own |= _fields(pieces, cells, has_key_attributes=has_key_attributes)
         if decryption and clear.reasons.null_count < len(rows):
-            # As in a table, a deletion that does not decrypt deletes nothing.
-            own["deleted"] = pc.and_(own["deleted"], clear.reasons.is_null())
+            # As in a table, a damaged deletion deletes nothing, and an earlier one counts.
+            counts = pc.starts_with(clear.reasons, "earlier:").fill_null(fill_value=True)
+            own["deleted"] = pc.and_(own["deleted"], counts)
     if ORDER.name in names:
         orders = _orders(messages, rows, own[INDEX.name])
         own[ORDER.name] = pc.if_else(own["key"].is_valid(), orders, None)

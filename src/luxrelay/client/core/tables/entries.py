@@ -145,9 +145,11 @@ class EntryReader:
 
 def _versions(source: MessageSource, indexes: Iterable[int]) -> dict[str, Version[TopicMessage]]:
     order, records = message_order(source.header), map(source.message, indexes)
-    # A deletion that does not decrypt stays in the table, where reading it raises why not.
+    # A damaged deletion stays in the table, where reading it raises why. One from before the
+    # reader was added counts, since it has no text to withhold.
+    doubted = {index for index, error in source.failures.items() if error.reason != "earlier"}
     return {
-        x.key: (order, x.index, x.deleted and x.index not in source.failures, x)
+        x.key: (order, x.index, x.deleted and x.index not in doubted, x)
         for x in records
         if x.key is not None
     }

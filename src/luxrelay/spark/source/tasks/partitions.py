@@ -191,6 +191,8 @@ def spark_rows(
 ) -> Iterator[pa.RecordBatch]:
     """Yield raw rows, or the records of messages, with these columns."""
     names = {name.lower() for name in columns.names}
+    if options.key_file and "deleted" in names:
+        names.add("payload")  # only a record's decryption shows that its deletion is damaged
     for rows in found:
         if "blob" in names and EXCERPT not in names:
             is_strict = options.fail_on_data_loss and not options.pass_erasures
