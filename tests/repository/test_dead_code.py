@@ -21,6 +21,8 @@ ROOMS_OF_TESTS = ("testing", "sim")
 REASONS = {
     "node/net/libp2p/replaced.py:replace_modules": "its package calls it before libp2p loads",
     "archive/pipeline.py:ingest_segments": "public: `archive ingest --segments` for Python",
+    "archive/query/decryption.py:decrypt_arrow": "public: docs/reference/archive.md",
+    "archive/query/decryption.py:decrypt_spark": "public: docs/reference/archive.md",
     "archive/query/names.py:create_views": "public: a job of docs/how-to/ask-the-archive.md",
     "spark/source/checkpoint/progress.py:stream_status": "public: the production guide",
     "bus/crypto/possession.py:prove_key": "public: docs/how-to/end-user-tokens.md",
