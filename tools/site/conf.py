@@ -21,7 +21,7 @@ html_show_sphinx = False
 html_copy_source = False
 html_show_sourcelink = False
 
-_LINK = re.compile(r"\[([^\]]*)\]\(((?:\.\./)+[^)#\s]+)\)")
+_LINK = re.compile(r"\[([^\]]*)\]\(((?:\.\./)+[^)#\s]+)(?:#[^)\s]*)?\)")
 _ENTRY = re.compile(r"^- .*", re.MULTILINE)
 _PAGE = re.compile(r"\]\(([^)#]+)\.md\)")
 
