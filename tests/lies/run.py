@@ -101,6 +101,20 @@ def _add_owned_topics(config: Path) -> None:
     config.write_text(text)
 
 
+def _receipts(request: urllib.request.Request) -> list[dict]:
+    """Publish, and send the same bytes again while a busy relay asks for that."""
+    deadline = time.monotonic() + 120
+    while True:
+        try:
+            with _WEB.open(request, timeout=120) as answer:
+                return json.load(answer)["receipts"]
+        except HTTPError as error:
+            error.add_note(error.read().decode())
+            if error.code != 503 or time.monotonic() > deadline:
+                raise
+        time.sleep(0.2)
+
+
 class Relays:
     """Three honest relays of one cluster."""
 
@@ -119,12 +133,7 @@ class Relays:
         body = b"".join(each.encode() for each in messages)
         for address in reversed(self.addresses):
             request = urllib.request.Request(f"http://{address}/v1/messages", body, headers)
-            try:
-                with _WEB.open(request, timeout=120) as answer:
-                    receipts = json.load(answer)["receipts"]
-            except HTTPError as error:
-                error.add_note(error.read().decode())
-                raise
+            receipts = _receipts(request)
             assert all(each["stored"] for each in receipts), receipts
 
     def await_answers(self) -> None:
