@@ -108,7 +108,7 @@ class TableCopies:
         return wire.listing_json(page, table.start, own_lost_ms)
 
     def loss_for(self, peer: bytes, name: str) -> int:
-        """Return the ``lostMs`` that a peer is told of a topic."""
+        """Return the ``lostMs`` that this relay sends to a peer for a topic."""
         if peer not in self._membership.cluster:
             return 0
         with self._tables.gate.passage():

@@ -7,7 +7,7 @@ compares everything.
 
 A refill waits only for what a peer had when its stream opened, since a busy feed never ends. But a
 newer record may have replaced one of those before it was read, and this relay then has neither. So
-readers are told that the table is incomplete until the feed has once been read to its very end.
+readers see the table as incomplete until the feed has once been read to its very end.
 """
 
 import json
